@@ -214,10 +214,10 @@ def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
 
 
 async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
-    """Rebuild the producer state from the newest segment that a broker wrote. All segments must be completed.
+    """Rebuild the state of a partition's idempotent producers from the newest segment that a broker wrote.
 
-    If no state is found, `forgotten(lost)` gives the highest producer id whose state may be missing, where `lost` says
-    whether state may have been deleted.
+    All segments must be completed. If no state is found, the callback `forgotten` is told whether state may have been
+    deleted, and returns the highest producer id that could be affected.
     """
     segments = partition_log.ledger_segments
     segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
@@ -248,7 +248,8 @@ async def _read_state(partition_log: Log, segment: SegmentMetadata) -> list[tupl
 
 
 async def _since_last_snapshot(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-    """Return position and payload of a segment's last producer snapshot, and of the per-batch updates after it."""
+    """Read the control records needed to rebuild the producer state: a segment's last snapshot and the updates after
+    it. Return each as a pair of the number of user records before it and its payload."""
     found = []
     async with await partition_log.stream.segments.open(segment) as ledger:
         end, count = ledger.last_add_confirmed + 1, REPLAY_ENTRIES

@@ -122,12 +122,14 @@ class Cluster:
         return self.leader_epoch.value
 
     def announced_epoch(self, leader: int) -> int:
-        """Return the leader epoch to advertise: -1 (unknown) if the leader runs 0.2.0 after a metadata restore."""
+        """Return the leader epoch to report to clients for partitions led by this node. After a metadata restore, it is
+        -1 (unknown) if the node runs release 0.2.0."""
         node = self.brokers.get(leader)
         return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
 
     def check_epoch(self, epoch: int) -> None:
-        """Raise `KafkaError` unless a client's leader epoch is current, or may come from a broker of release 0.2.0."""
+        """Raise `KafkaError` if a client's leader epoch is newer or older than this broker's. An older one is accepted
+        as long as a broker of release 0.2.0 may have reported it."""
         if epoch > self.epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
         if 0 <= epoch < self.epoch and self._level:

@@ -333,7 +333,7 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"a request of {size} bytes is invalid or exceeds the limit of {limit}")
 
     def _contiguous(self, size: int) -> bytes:
-        """Return the first buffer of received data, after joining all if it lacks any of the next `size` bytes."""
+        """Return one buffer that holds the next `size` received bytes, joining the received chunks if necessary."""
         if len(self._chunks[0]) - self._at < size:
             self._chunks, self._at = [b"".join([memoryview(self._chunks[0])[self._at :], *self._chunks[1:]])], 0
         return self._chunks[0]

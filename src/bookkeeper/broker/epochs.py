@@ -33,7 +33,7 @@ class LeaderEpoch:
         self._reads_started = self._reads_done = 0
 
     def issued(self, ledger_id: int) -> int:
-        """Return the leader epoch derived from an allocated ledger id, and raise the current epoch to at least that."""
+        """Return the leader epoch of a ledger's records, and make it the current epoch if it is higher."""
         if (epoch := epoch_of(ledger_id)) > self.value:
             self.value = epoch
             self._raised.set()
@@ -53,7 +53,8 @@ class LeaderEpoch:
                     self._reads_done = self._reads_started
 
     async def synchronise(self) -> None:
-        """Raise the local and the stored leader epoch to the highest of the two and the next ledger id's epoch."""
+        """Synchronise this broker's leader epoch with the one in the metadata store. Both become the highest of their
+        two values and the epoch that a new ledger would have."""
 
         async def change(stored: Rows) -> Rows:
             self.value = max(self.value, stored.get("epoch", 0))
@@ -63,7 +64,8 @@ class LeaderEpoch:
         await self._table.update(change)
 
     async def publish(self) -> None:
-        """Store the leader epoch once it rises, or after a timeout: non-Kafka writers' new ledgers raise it too."""
+        """Wait until the leader epoch increases, then store it for the other brokers. The wait ends after
+        `CHECK_SECONDS`, because ledgers created by non-Kafka writers can also increase the epoch."""
         await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
         self._raised.clear()
         await self.synchronise()

@@ -296,7 +296,7 @@ class ConsumerApis:
         serve: Callable[[Partition, P], Awaitable[Message]],
         locate: Callable[[T, P], tuple[str, int, int]],
     ) -> Message:
-        """Serve the partitions of a request concurrently. `locate` returns one's topic name, index and leader epoch."""
+        """Call `serve` concurrently for each partition in a request, and return the results grouped by topic."""
         refreshed = False
 
         async def find(name: str, index: int, epoch: int) -> Partition:

@@ -365,7 +365,7 @@ class Group:
                 self._renew_session(member)
 
     def _assignments_stored(self, generation: int, write: asyncio.Future[object]) -> None:
-        """Make the group stable and send its assignments. If their write failed, the coordinator closes the group."""
+        """Finish a rebalance if its assignments were stored: make the group stable and answer SyncGroup requests."""
         if write.exception() is None and self.state is GroupState.COMPLETING and self.generation == generation:
             self.state = GroupState.STABLE
             self._cancel_deadline()

@@ -205,7 +205,7 @@ class GroupApis:
     async def _commit(
         self, request: Request[wire.OffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
     ) -> None:
-        """Commit the valid offsets, and add an error to `codes` for each of the others."""
+        """Store the valid offsets of an OffsetCommit request, and put each rejected partition's error in `codes`."""
         body, offsets = request.body, {}
         group_id, generation = body["group_id"], body["generation_id_or_member_epoch"]
         coordinator = await self._coordinators.of(group_id)

@@ -231,7 +231,7 @@ class Partition:
                 await self._until(lambda: not self._writer_expected)
 
     def _take_waiting(self) -> Iterator[tuple[ProducedBatch, Outcome]]:
-        """Dequeue the batches that await a writer singly, as completing one can enqueue its connection's next batch."""
+        """Dequeue and yield the batches that are waiting for a stream writer, including any queued meanwhile."""
         while self._waiting:
             self._waiting_bytes -= self._waiting[0][0].size
             yield self._waiting.popleft()
@@ -307,7 +307,8 @@ class Partition:
             self._failed_at = -math.inf
 
     async def _follow_policy(self, writer: StreamWriter) -> None:
-        """Apply new segment size and age limits to the open writer. Reopening needs a new segment and full ensemble."""
+        """Keep applying the topic's segment size and age limits to the open writer as they change. Reopening the writer
+        instead would need a new segment, and enough bookies for a full ensemble."""
         while True:
             self._reconfigured.clear()
             if self.topic.configs:
@@ -316,9 +317,9 @@ class Partition:
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
-        """Return once the stream's codec or schema differs from the one that its writer opened with.
+        """Wait until the writer must be reopened because the stream's codec or schema has changed.
 
-        Both are reloaded before a batch that does not suit them is rejected for good.
+        These settings are reloaded on demand, so that a batch is not rejected because of outdated ones.
         """
         settings, writer = self.log.stream.settings, appender.writer
         while True:
@@ -331,7 +332,7 @@ class Partition:
             self._append_waiting(appender)
 
     async def _highest_forgotten_id(self, lost: bool) -> int:
-        """Return the highest producer id whose state may be lost, as when the topic was recreated, or else -1."""
+        """Return the highest producer id whose sequence numbers this partition may have lost, or -1 if it lost none."""
         if lost or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()
         return -1
@@ -456,7 +457,8 @@ class Partitions:
         return partition
 
     def append(self, partition: Partition, batch: ProducedBatch, done: Outcome) -> None:
-        """Append a batch, and open the topic's other writers early once several partitions have waited for theirs."""
+        """Append a batch to a partition. Once several partitions of a topic have had to wait for a writer to open, the
+        writers of its remaining partitions are opened in the background."""
         if not partition.was_written:
             partition.was_written, topic = True, partition.topic
             if partition.appender is None:

@@ -105,7 +105,7 @@ class ProducerTable:
         return 0, -1
 
     def add(self, marker: Marker, records: int, offset: int, now_ms: int) -> int:
-        """Register a producer's batch, with `records` records stored from `offset` on. Return its base offset or -1."""
+        """Record a stored batch so that its retries are detected. Return its base offset, or -1 if that is unknown."""
         known, batches = 0, tuple[_Batch, ...]()
         if (old := self._producers.pop(marker.producer_id, None)) is not None and old.epoch == marker.epoch:
             known, batches = old.known, old.batches

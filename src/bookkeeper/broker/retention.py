@@ -84,7 +84,8 @@ class Retention:
         return seconds
 
     async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> float:
-        """Delete a ledger that DeleteRecords kept for its producer state, or return the seconds until that expires."""
+        """Delete a truncated ledger that DeleteRecords kept because it holds the idempotent producers' state. If that
+        state is still needed, return the seconds until it expires instead."""
         stream = await Stream.load(self._namespace.context, topic.stream(index))
         segments = (await stream.segments.load()).segments
         snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
@@ -112,7 +113,7 @@ class Retention:
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
-            """Deduct the open segment from the bytes to retain, as Kafka does, unless it was completed meanwhile."""
+            """Return the retention policy with its size limit reduced by the open segment, which Kafka counts too."""
             if policy is None or policy.keep_bytes is None:
                 return policy
             listed = (await stream.segments.load()).segments
@@ -136,7 +137,7 @@ class Retention:
 
 
 def _seconds_left(segments: list[SegmentMetadata], policy: RetentionPolicy, now_ms: int, writing: bool) -> float:
-    """Return the time until the oldest segment can expire by age. `writing`: this broker rolls the open segment."""
+    """Return the seconds until a partition's oldest segment can expire by age, or infinity if none can."""
     completed = [each for each in segments if each.completed]
     kept = max(policy.min_segments, policy.mode is RetentionMode.EXPLICIT)
     times = [

@@ -132,7 +132,7 @@ class Input:
         return entries
 
     def _rest(self) -> list[bytes]:
-        """Return the unterminated last line, or with `raw` the whole input, even if it is empty."""
+        """Return the entry left at the end of the input: an unterminated line, or the whole input with `--raw`."""
         return [b"".join(self._pieces)] if self._pieces or self._raw else []
 
 

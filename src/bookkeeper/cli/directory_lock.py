@@ -1,7 +1,7 @@
-"""The lock that keeps a starting bookie and the commands that change its files away from each other.
+"""A lock that stops a bookie from starting while a command changes its files, and vice versa.
 
-It is an `flock` on the first journal directory, which no command moves or deletes, unlike its `current` or a ledger
-directory. If its disk is missing, the next directory serves.
+It is an `flock` on the first journal directory, because no command moves or deletes that directory. If its disk is
+missing, the next configured directory is locked instead.
 """
 
 from __future__ import annotations

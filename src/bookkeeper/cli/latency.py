@@ -32,7 +32,7 @@ class Latencies(Histogram):
 
 
 def sparkline(values: list[float], height: int = 6, mark: dict[int, str] | None = None) -> list[str]:
-    """Draw values over time as a text bar chart. `mark` puts a letter below a column."""
+    """Return the lines of a text bar chart of `values`. `mark` maps a bar's index to a letter to print below it."""
     peak = max(values, default=0.0) or 1.0
     rows = []
     for level in range(height, 0, -1):

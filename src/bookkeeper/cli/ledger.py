@@ -419,7 +419,7 @@ async def _records(bk: BookKeeper, ids: list[int]) -> AsyncIterator[LedgerMetada
 
 
 def is_reserved(record: LedgerMetadata) -> bool:
-    """Return whether the ledger was created in advance, and no writer has claimed it yet."""
+    """Return whether `ledger create` made this ledger and no `ledger append` has claimed it yet."""
     return RESERVED in record.custom_metadata
 
 

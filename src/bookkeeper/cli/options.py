@@ -150,7 +150,7 @@ def _fields(group: type[Any]) -> list[inspect.Parameter]:
 
 
 def _build(group: type[Any], given: dict[str, Any]) -> Any:
-    """Build a dataclass of options, removing its values from `given`."""
+    """Build the options dataclass `group` from the parsed arguments in `given`, removing those that it uses."""
     types = get_type_hints(group)
     names = [field.name for field in dataclasses.fields(group)]
     return group(**{name: _build(types[name], given) if _is_group(types[name]) else given.pop(name) for name in names})

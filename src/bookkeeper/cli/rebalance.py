@@ -112,10 +112,8 @@ def rebalance(
 
 
 async def _rack_resolver(settings: ClientConfiguration, session: Session) -> str | None:
-    """Return the resolver class for the racks in the metadata store, or None if it has none or a resolver is set.
-
-    A forgotten --conf must not make a rebalance put all replicas in one rack.
-    """
+    """Return the name of the resolver that reads racks from the metadata store, so that a rebalance respects racks even
+    without --conf. Return None if no racks are stored, or the settings already choose a resolver."""
     if settings.networkTopologyScriptFileName or settings.reppDnsResolverClass.rpartition(".")[2] != SCRIPT:
         return None
     try:

@@ -69,7 +69,7 @@ class Sources:
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
-        """Return the keys for a bookie's cluster, address or directories where the environment overrides the file."""
+        """Return the names of the file's cluster, address and directory settings that the environment overrides."""
         aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]

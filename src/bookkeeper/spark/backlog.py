@@ -1,4 +1,4 @@
-"""The unread records of streaming queries as a metric. A Python source can add no metrics to a query's progress."""
+"""Reports streaming queries' unread record counts as metrics, which a Python source cannot add to Spark's own."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def _serve(address: tuple[str, int], metrics: Callable[[], str]) -> ThreadingHTT
             self.wfile.write(metrics().encode())
 
         def log_message(self, *_: Any) -> None:
-            """Scrapes are not logged."""
+            """Suppress the HTTP server's log line for each metrics request."""
 
     server = ThreadingHTTPServer(address, Handler)
     threading.Thread(target=server.serve_forever, name="bookkeeper-backlog", daemon=True).start()

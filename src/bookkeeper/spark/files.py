@@ -107,7 +107,7 @@ def sync_file(files: fs.FileSystem, path: str) -> None:
 
 
 def sync_name(files: fs.FileSystem, path: str) -> None:
-    """Make a local file's name durable. Any directory above it may be new, created by a task that died since."""
+    """Sync a local file's parent directories, any of which may be new, so that its path survives a crash."""
     if not isinstance(files, fs.LocalFileSystem):
         return
     for depth, directory in enumerate(Path(path).resolve().parents):
@@ -132,7 +132,7 @@ def make_durable(files: fs.FileSystem, path: str) -> None:
 
 
 def publish(files: fs.FileSystem, temporary: str, path: str) -> None:
-    """Durably give a synced file its final name."""
+    """Rename a synced temporary file to its final path, and make the rename durable."""
     files.move(temporary, path)
     sync_name(files, path)
 

@@ -18,7 +18,7 @@ from .errors import OptionError
 
 
 class Operation(Flag):
-    """A kind of read or write. A query is a `readStream`."""
+    """The kinds of read and write that an option can apply to. `QUERY` in a name means a streaming read."""
 
     LEDGER_BATCH = auto()
     LEDGER_QUERY = auto()
@@ -236,7 +236,8 @@ class OptionValues:
         return {key.partition(".")[2]: value for key, value in self._options.items() if _matches(key, name)}
 
     def validate(self, operation: Operation, refusal: str = "") -> None:
-        """Raise `OptionError` for an option that is unknown or not for `operation`; `refusal` words the latter."""
+        """Raise `OptionError` for an unknown option, or one that does not apply to `operation`. `refusal` overrides the
+        error message for an option that does not apply."""
         for key in self._options:
             section = next((each for name, each in self._sections.items() if _matches(key, name)), None)
             if section is None:

@@ -176,11 +176,11 @@ class ReadOptions:
         return replace(self, columns=columns, columns_given=True)
 
     def without_recovery(self) -> ReadOptions:
-        """Return these options with `openLedgers=recover` turned into `lac`, so that a dry run fences no writer."""
+        """Return a copy for dry runs, which reads open ledgers up to their LAC instead of recovering them."""
         return replace(self, open_ledgers="lac") if self.open_ledgers == "recover" else self
 
     def password_for(self, stored: bytes | None, ledger_id: int) -> bytes:
-        """Return the password to read a ledger with. Raises `UnauthorizedError` if its metadata `stored` another."""
+        """Return the password for a ledger. Raises `UnauthorizedError` if it differs from the one in its metadata."""
         if self.as_admin and stored is not None:
             return stored
         given = next((password for some, password in self.passwords if some.names(ledger_id)), None)

@@ -112,7 +112,8 @@ def _next(last: int | None) -> int:
 async def take_snapshots(
     bk: BookKeeper, options: ReadOptions, already: Mapping[int, int | None] = NOTHING
 ) -> AsyncIterator[Snapshot]:
-    """Yield the readable part of each ledger that the options select, by id, except those `already` read to the end."""
+    """Yield the metadata, last readable entry and size of each ledger that the options select, in id order. Ledgers
+    that `already` maps to None were read in full before, and are skipped."""
     named = frozenset(options.selection.ids)
     within = options.where.ledgers
 
@@ -191,7 +192,7 @@ async def snapshot_of(bk: BookKeeper, metadata: LedgerMetadata, options: ReadOpt
 
 
 async def snapshot_by_id(bk: BookKeeper, ledger_id: int, options: ReadOptions, *, closed: bool = False) -> Snapshot:
-    """Return the readable part of a ledger. `closed`: it is known to be closed."""
+    """Return a ledger's metadata, last readable entry and size. Set `closed` if the ledger is known to be closed."""
     metadata = await (closed_metadata(bk, ledger_id) if closed else bk.get_ledger_metadata(ledger_id))
     snapshot = await snapshot_of(bk, metadata, options)
     assert snapshot is not None  # streams and streaming queries refuse openLedgers=skip
@@ -220,7 +221,8 @@ def fragments(metadata: LedgerMetadata, last: int) -> list[tuple[int, int]]:
 def partitioned(
     ranges: Sequence[EntryRange], options: ReadOptions, entry_records: Mapping[int, float] | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Group entry ranges into tasks of the configured size. `entry_records`: average records per entry, by ledger."""
+    """Divide entry ranges into Spark partitions of the size that the read options set. `entry_records` gives each
+    ledger's average number of records per entry, for the limit on records per partition."""
     if (most := options.max_partition_records) is not None:
         averages = entry_records or {}
         ranges = [part for piece in ranges for part in counted(piece, averages.get(piece.ledger_id, 1.0), most)]
@@ -228,7 +230,8 @@ def partitioned(
 
 
 def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
-    """Split a range of entries with `each` records apiece into equal parts of at most `most` records, or one entry."""
+    """Split an entry range into equal parts of at most `most` records, assuming `each` records per entry. A single
+    entry is never split."""
     parts = min(piece.entries, -(-piece.entries // max(1, int(most / each))))
     cut_up = split(piece, max(1, piece.bytes), None, parts)
     return [part._replace(records=math.ceil(part.entries * each)) for part in cut_up]
@@ -237,10 +240,8 @@ def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
 def into_partitions(
     ranges: Sequence[EntryRange], target: int, at_least: int, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Arrange entry ranges in `at_least` partitions or more, of about `target` bytes and at most `most` records.
-
-    `at_least` divides the bytes plus a fixed cost per range, so thousands of small ledgers still make few tasks.
-    """
+    """Split and group entry ranges into Spark partitions of about `target` bytes and at most `most` records. Return at
+    least `at_least` partitions if there are enough entries."""
     if at_least == 1:
         return pack([part for piece in ranges for part in split(piece, target)], target, 1, most)
     wanted = min(at_least, sum(piece.entries for piece in ranges))
@@ -280,7 +281,8 @@ def split(piece: EntryRange, target: int, share: int | None = None, least: int =
 def pack(
     ranges: Sequence[EntryRange], target: int, at_least: int = 1, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Group adjacent entry ranges, up to `target` bytes and `most` records, into `at_least` partitions if possible."""
+    """Group consecutive entry ranges, without splitting any, into Spark partitions of up to `target` bytes and `most`
+    records. Return at least `at_least` partitions if there are enough ranges."""
     partitions: list[tuple[EntryRange, ...]] = []
     current: list[EntryRange] = []
     size = records = 0

@@ -109,7 +109,8 @@ class RangeReader:
         *,
         stop_at_deleted: bool = False,
     ) -> None:
-        """Prepare a read. With `stop_at_deleted`, a deleted ledger ends `pieces()` and sets `unread`."""
+        """Prepare to read entry ranges. With `stop_at_deleted`, reading stops without an error at a deleted ledger, and
+        the remaining ranges are left in the attribute `unread`."""
         self.unread: list[EntryRange] = []
         """The entry ranges left when reading stopped at a deleted ledger, starting in that ledger."""
         self._stop_at_deleted = stop_at_deleted
@@ -153,7 +154,7 @@ class RangeReader:
                 await asyncio.wait(left)
 
     def _from(self, chunk: EntryRange) -> list[EntryRange]:
-        """Return the partition's entry ranges from the first entry of `chunk` on."""
+        """Return the entry ranges that this task has left to read, starting with the range `chunk`."""
         own, *later = dropwhile(lambda each: each.ledger_id != chunk.ledger_id or each.last < chunk.first, self._ranges)
         return [own._replace(first=chunk.first), *later]
 
@@ -181,7 +182,8 @@ class RangeReader:
         return _Ledger(self._bk, await self._bk.get_ledger_metadata(ledger_id), self._options, self._tally)
 
     async def _read(self, chunk: EntryRange) -> tuple[int, EntryRun | None]:
-        """Read a prefix of an entry range. Return its last entry id, and its entries unless skipped as lost."""
+        """Read as much of an entry range as one response holds. Return the last entry id covered and the entries, which
+        are None if they are lost and `failOnDataLoss=false` skips them."""
         try:
             ledger, run = await self._patiently(chunk)
         except DataLossError:

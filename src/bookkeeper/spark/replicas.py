@@ -64,7 +64,8 @@ async def check_copies(
     last: int,
     unlisted: Mapping[str, Sequence[tuple[int, int]]] = MappingProxyType({}),
 ) -> RangeCheck:
-    """Read all copies of entries that lie in one fragment. `unlisted`: ranges of entries that bookies do not list."""
+    """Verify every replica of the entries `first` to `last`, which must lie in one fragment, and return the findings.
+    `unlisted` gives, for each bookie, the ranges already known to be missing from its entry list."""
     replicas = Replicas(bk.context, metadata, digest)
     ids = np.arange(first, last + 1)
     readers = [
@@ -247,7 +248,7 @@ class _Copies:
             self.marks[rows] = np.array(sums, ">u4").view(np.uint8).reshape(-1, 4)
 
     async def _skip_missing(self, at: int, last: int, detail: str) -> int:
-        """Mark entry `at` and the absent ones right after it as missing, and return the next entry id to read."""
+        """Record the bookie's consecutive missing entries from id `at` on, and return the next entry id to read."""
         self.problem(at, CopyStatus.MISSING, detail)
         at += 1
         if at > last:

@@ -63,7 +63,7 @@ def arrow_schema(columns: Iterable[str]) -> pa.Schema:
 
 
 def adopt_schema(options: ReadOptions, schema: StructType) -> ReadOptions:
-    """Return the options with the columns of a user's schema. Raises `OptionError` for a wrong name or type."""
+    """Return read options that select the ledger columns given with `.schema(...)`. Raises `OptionError`."""
     columns = check_columns([field.name for field in schema.fields])
     for field in schema.fields:
         if field.dataType != SPARK_TYPES[field.name]:
@@ -110,7 +110,7 @@ class EntryBatches:
 
 
 def gathered(batches: Iterable[tuple[pa.RecordBatch, int]], max_bytes: int, max_rows: int) -> Iterator[pa.RecordBatch]:
-    """Concatenate small batches and split those with too many rows. Each input comes with its payload size."""
+    """Given (Arrow batch, payload bytes) pairs, yield the batches with small ones merged and overlong ones split."""
     waiting: list[pa.RecordBatch] = []
     rows = size = 0
     for batch, more in batches:

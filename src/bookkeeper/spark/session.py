@@ -169,13 +169,13 @@ class _Cache:
 
 
 def _is_of_spark() -> bool:
-    """Return whether this process is a Spark worker, as opposed to a user's program, whose memory is left alone."""
+    """Return whether this process is a PySpark worker. Memory is tuned only there, never in a user's program."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     return spec is not None and spec.name.startswith("pyspark.")
 
 
 def _tuned(config: ClientConfiguration) -> ClientConfiguration:
-    """Enable allocator tuning in Spark workers. A client applies that setting only if it is given explicitly."""
+    """Return the client configuration, with memory allocator tuning turned on if this process is a Spark worker."""
     explicit = {"allocatorPoolingPolicy": config.allocatorPoolingPolicy}
     return config.model_copy(update=explicit) if _is_of_spark() else config
 

@@ -23,7 +23,8 @@ _SCALARS = {
 
 
 def stored_type(kind: sql.DataType, path: str = "") -> DataType:
-    """Convert a Spark type to a stream's. Raises `OptionError` if unsupported, `SchemaError` if field names clash."""
+    """Convert a Spark SQL type to the equivalent type in a stream's row schema. Raises `OptionError` if there is none,
+    and `SchemaError` if field names clash."""
     match kind:
         case sql.StructType():
             return struct_of((each.name, stored_type(each.dataType, f"{path}{each.name}.")) for each in kind.fields)
@@ -44,7 +45,7 @@ def stored_type(kind: sql.DataType, path: str = "") -> DataType:
 
 
 def spark_type(kind: DataType) -> Any:
-    """Convert a stream's type to a Spark type that is nullable at every level."""
+    """Convert a type in a stream's row schema to a Spark SQL type that is nullable at every level."""
     match kind.name:
         case "struct":
             return sql.StructType([sql.StructField(name, spark_type(child)) for name, child in kind.fields])

@@ -38,7 +38,7 @@ RECHECK = Backoff(first=1.0, longest=10.0)
 
 
 class Hidden(NamedTuple):
-    """The first entry of an open segment that has records and that readers cannot see."""
+    """The location of the first stored entry of an open segment whose records readers cannot see yet."""
 
     segment: int
     ledger_id: int

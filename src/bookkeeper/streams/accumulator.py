@@ -134,7 +134,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A flush, roll, seal or close, queued in order with a writer's records. Callers share and shield the future."""
+    """A request to flush, roll, seal or close a stream writer, queued in order with its records."""
 
     action: Action
     future: asyncio.Future[int]
@@ -211,7 +211,7 @@ class Accumulator:
         self._enqueue(batch)
 
     def add_encoded(self, records: EncodedRecords) -> Batch:
-        """Queue records that encode their own entries, even if the queue is full."""
+        """Queue an `EncodedRecords` object for writing, even if the queue is full, and return its batch."""
         batch = Batch([])
         batch.encoded, batch.size = records, records.size
         batch.txids = self.txids.many(2, (records.first_txid, records.last_txid))

@@ -21,7 +21,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Omitted(Enum):
-    """The default of an argument for which None is a value."""
+    """A sentinel that distinguishes an omitted argument from an explicit None."""
 
     OMITTED = "OMITTED"
 
@@ -59,7 +59,8 @@ def checked_record(
     timestamp: datetime | int | Omitted | None,
     keyed: bool,
 ) -> bytes:
-    """Return the payload to store: `value` itself unless a key, headers or a timestamp is given, even as None."""
+    """Validate the arguments of an append and return the payload to store. On a keyed stream, passing a key, headers or
+    a timestamp, even as None, encodes them with the value. Otherwise the value is stored unchanged."""
     if key is OMITTED and headers is OMITTED and timestamp is OMITTED and value is not None:
         return checked_payload(value)
     key = None if key is OMITTED else key
@@ -139,7 +140,8 @@ def checked_txid(txid: int | None) -> int | None:
 def chunks(
     payloads: Iterable[Payload], checked: Callable[[Payload], bytes], max_count: int, max_bytes: int
 ) -> Iterator[list[bytes]]:
-    """Yield bounded lists of checked payloads. An error is raised after the payloads that preceded it."""
+    """Validate payloads and yield them in lists of limited count and size. If validation or iteration fails, the
+    payloads collected so far are yielded before the error is raised."""
     chunk: list[bytes] = []
     size = 0
     try:

@@ -26,7 +26,7 @@ CACHE_SECONDS = 60.0
 
 
 class Reading(NamedTuple):
-    """An estimate of the time: the lower and upper median of the local and bookie clocks, in epoch milliseconds."""
+    """The earliest and latest estimate of the current time from the local and bookie clocks, in ms since 1970."""
 
     earliest: int
     latest: int

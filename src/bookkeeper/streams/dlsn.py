@@ -52,14 +52,15 @@ class DLSN(NamedTuple):
     """Index of the record in its entry."""
 
     def __str__(self) -> str:
-        """The text form: 36 characters, plus up to 20 after a restore or in a recreated stream."""
+        """Return the position as base64, followed by `@` and the ledger id if its segment number may be reused."""
         return base64.b64encode(bytes(self)).decode("ascii") + _suffix(self)
 
     @property
     def tag(self) -> int | None:
-        """Distinguishes equal positions after a restore or re-creation of the stream: the ledger id, or -1 before any.
+        """The ledger id that tells this position from an equal one before a metadata restore or stream re-creation.
 
-        None for a position built from three numbers, which is never checked. Comparisons ignore the tag.
+        It is -1 if the segment predates any such event. It is None for a position built from three numbers, which is
+        never checked for staleness. Comparisons ignore it.
         """
         return None
 
@@ -117,7 +118,7 @@ class DLSN(NamedTuple):
 
 @lru_cache(maxsize=256)
 def position_type(tag: int | None) -> type[DLSN]:
-    """Return the `DLSN` class whose instances carry `tag`, which tells segments with a reused number apart."""
+    """Return a `DLSN` class whose instances carry the ledger id `tag`, by which stale positions are detected."""
     if tag is None:
         return DLSN
     members = {
@@ -139,7 +140,8 @@ def position_text(position: DLSN) -> str:
 
 
 def stored_text(position: DLSN) -> str:
-    """Format a position for the metadata store, without `@ledger`: a restore rewinds it along with the segments."""
+    """Format a position for the metadata store. The `@ledger` suffix that detects stale positions is omitted, because a
+    metadata restore rolls back stored positions together with the segments."""
     return str(position.tagged(None))
 
 

@@ -18,7 +18,7 @@ class SegmentFormatError(StreamError):
 
 
 class CorruptEntryError(StreamError):
-    """An entry of a stream is malformed. `offset` is the byte of the entry, or of its decompressed records."""
+    """An entry is malformed. `offset` is the byte offset of the fault in the entry or its decompressed records."""
 
     code = 520
 

@@ -83,7 +83,8 @@ class RecordedLedgers:
         return Create(self._path(ledger_id), Intent(self._stream, mark, self._ledgers.wall_ms()).encode())
 
     async def create(self) -> LedgerWriter:
-        """Record a new ledger id as unused, then create its ledger. Raises `MetadataError` and as `create_ledger`."""
+        """Create a ledger and return its writer. Its id is first recorded as unused, so that maintenance can delete it
+        after a crash. Raises `MetadataError` and the errors of `create_ledger`."""
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             try:
@@ -120,11 +121,13 @@ class RecordedLedgers:
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:
-        """Return the operation that stops listing a ledger as unused. It fails if maintenance claimed the ledger."""
+        """Return the metadata operation that takes a ledger off the list of unused ones when a segment starts using it.
+        The operation fails if maintenance has already claimed the ledger for deletion."""
         return Delete(self._path(ledger_id))
 
     async def unlink(self, ledger_id: int) -> list[Operation]:
-        """Return the operations that list a removed segment's ledger as unused again; none if it lacks `MARK`."""
+        """Return the metadata operations that list a removed segment's ledger as unused, so that maintenance can delete
+        it. There are none if the ledger's custom metadata lacks its creator's random id (`MARK`)."""
         try:
             mark = (await self._ledgers.metadata(ledger_id)).custom_metadata.get(MARK)
         except NoSuchLedgerOnMetadataError:

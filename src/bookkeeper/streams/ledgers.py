@@ -35,15 +35,16 @@ LedgerCheck = Callable[[LedgerMetadata], bool]
 
 
 def marked_with(mark: bytes) -> LedgerCheck:
-    """Return a check that a ledger to delete has its creator's random mark. An old release's empty one matches any."""
+    """Return a predicate that allows deleting a ledger only if its custom metadata has the creator's random id `mark`.
+    An empty id, as recorded by old releases, matches any ledger."""
     return lambda record: not mark or record.custom_metadata.get(MARK) == mark
 
 
 def stores(segment: SegmentMetadata) -> LedgerCheck:
-    """Return a check that a ledger to delete is still this segment's, since the segment can outlive its ledger.
+    """Return a predicate that allows deleting a ledger only if it is this segment's, not a later one with its id.
 
-    Stream writers never choose an id, so their `MARK` in the ledger's custom metadata suffices. Any other ledger must
-    end where the segment does.
+    A ledger created by a stream writer (it has `MARK` in its custom metadata) passes, because these writers never
+    choose their own ids. Any other ledger must end where the segment does.
     """
 
     def check(record: LedgerMetadata) -> bool:
@@ -62,9 +63,9 @@ def is_marked(record: LedgerMetadata) -> bool:
 
 
 def is_unused(record: LedgerMetadata) -> bool:
-    """Return whether a ledger allocated for a future segment may be deleted: it is not closed with entries.
+    """Return whether a ledger allocated for a future segment is safe to delete: its metadata shows no entries.
 
-    Entries would mean that the ledger is newer than the namespace's metadata.
+    A ledger with entries was used by a segment, even if outdated namespace metadata does not show that.
     """
     return record.last_entry_id < 0
 
@@ -134,7 +135,7 @@ class StreamLedgers:
         return await client._create_writer(LedgerWriter, shape, ledger_id, WriteFlag.NONE)
 
     async def create_as(self, ledger_id: int) -> LedgerAdvWriter:
-        """Create a ledger whose caller numbers the entries."""
+        """Create a ledger with a reserved id, and return a `LedgerAdvWriter`, which takes explicit entry ids."""
         wanted = self._replication
         return await self._client.create_ledger_adv(
             ledger_id=ledger_id,
@@ -171,7 +172,7 @@ class StreamLedgers:
         return 0 if segment.stored_ledger_id is None else await self.size(segment.stored_ledger_id)
 
     async def delete(self, ledger_id: int, check: LedgerCheck | None = None) -> bool:
-        """Delete a ledger if it exists. Returns False if it is kept because `check` refuses it."""
+        """Delete a ledger if it exists. If the predicate `check` rejects its metadata, keep it and return False."""
         client = self._client
         if check is None:
             await client.delete_ledger(ledger_id)

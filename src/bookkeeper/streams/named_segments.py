@@ -81,7 +81,8 @@ class NamedSegments:
         return view
 
     def read_only_newest(self, count: int) -> None:
-        """Let `load` omit all but the newest segments, unless one is open. Only `attach` may then change the stream."""
+        """Speed up `load` by letting it read only the newest segments, unless one is in progress. After this call, the
+        only change allowed through this object is appending completed segments with `attach`."""
         self._newest = count
 
     async def _segments(self, head: LogHead, allocator: LedgerAllocator[LedgerWriter]) -> list[SegmentMetadata]:
@@ -167,7 +168,8 @@ class NamedSegments:
             raise NotOwnerError(f"another client has changed stream {self._name} while its lock was not held")
 
     async def _with_tags(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-        """Flag new segments whose numbers may be reused, so that stale positions are detected. Call after `load`."""
+        """Return new segments with the `TAGGED` flag set if their numbers may have been used before. Their positions
+        then include the ledger id, so that stale positions can be detected. Call after `load`."""
         paths, previous = self._paths, self._last
         if self._unread_tags and not self._tagged:
             # An older segment can be tagged only after a restore or a reuse of the stream's name.
@@ -316,11 +318,12 @@ class NamedSegments:
         return await self._ledgers.recover(segment.ledger_id)
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return the segments in order. Of a long stream, this may be only a `Window`: those near `focus`."""
+        """Return the segments in order. A long list may be cut down to those near the segment that `focus` selects."""
         return await self._list.refresh(focus=focus)
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the segments in order, now and after each change. Those far from `focus` may be left out."""
+        """Yield the ordered segment list, now and after each change. If `focus` selects a segment, a long list may be
+        cut down to the segments near it."""
         return self._list.watch(focus)
 
     async def release(self) -> None:

@@ -61,7 +61,8 @@ class StoredIntent:
 
 
 async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
-    """Return the readable records of unused ledgers by id, or None if there never were any. Raises `MetadataError`."""
+    """Read the metadata records that track ledgers which no segment uses, sorted by ledger id. Malformed records are
+    skipped. Return None if the namespace never had such records. Raises `MetadataError`."""
     directory = f"{namespace}/{INTENTS}"
     if (listing := await tree.children(directory, fresh=True)) is None:
         return None

@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
 
 class Run(NamedTuple):
-    """Consecutive records of an append in one entry."""
+    """The first position and the count of those records of one append that were packed into the same entry."""
 
     first: DLSN
     records: int
@@ -63,7 +63,8 @@ class EncodedEntry(NamedTuple):
 
 
 class EncodedRecords(Protocol):
-    """Records that lay out their own entries, so that control records can be stored atomically with them."""
+    """A batch of records that the caller, such as the Kafka broker, encodes into ledger entries itself. This lets it
+    store a control record atomically with user records."""
 
     count: int
     size: int
@@ -133,7 +134,7 @@ class EntryPacker:
         return entries, runs
 
     def _cut(self, ends: list[int], start: int, before: int) -> int:
-        """Return where the records for the current entry end, including the one that fills it if that fits."""
+        """Return the index at which to split a batch of records so that those before it fill the current entry."""
         used = self._bytes - before
         stop = min(bisect_right(ends, self._policy.buffer_bytes - used, start) + 1, len(ends))
         return stop if ends[stop - 1] + used <= LARGEST_BODY else stop - 1
@@ -157,7 +158,7 @@ class EntryPacker:
         return entries, runs
 
     def add_body(self, body: bytes | memoryview, count: int) -> list[Entry]:
-        """Return an entry with the pending records, if any, followed by an entry with these encoded records."""
+        """Wrap already encoded records in an entry. Return it in a list, after an entry for any buffered records."""
         entries = self.seal()
         self.last = DLSN(self._segment, self.next_entry, count - 1)
         return [*entries, self._entry(body, count)]

@@ -56,10 +56,11 @@ class SegmentStore(Protocol):
         """Fence and close a segment's ledger, and open it for reading."""
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return the segments in order. Of a long stream, this may be only a `Window`: those near `focus`."""
+        """Return the segments in order. A long list may be cut down to those near the segment that `focus` selects."""
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the segments in order, now and after each change. Those far from `focus` may be left out."""
+        """Yield the ordered segment list, now and after each change. If `focus` selects a segment, a long list may be
+        cut down to the segments near it."""
 
     async def release(self) -> None:
         """Give up ownership of the stream. Idempotent."""

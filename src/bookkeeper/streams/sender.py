@@ -84,7 +84,8 @@ class _Timer:
 
 
 class Sender:
-    """A writer's I/O task. After a failure it reopens the stream, for `reopen_timeout` seconds without progress."""
+    """The background task that does a stream writer's I/O. After a transient failure it reopens the stream, and gives
+    up once `reopen_timeout` seconds pass without progress."""
 
     def __init__(
         self,
@@ -119,7 +120,7 @@ class Sender:
         self.task = runtime.spawn(self._run(), name="stream writer:sender")
 
     def abort(self, cause: Exception | None = None) -> None:
-        """Fail all pending appends and release the stream. No `cause` means that the application asked for it."""
+        """Fail all pending appends and release the stream. `cause` is the error, or None for a requested abort."""
         self._queue.fail(self._stop(cause or StreamClosedError("the writer was aborted"), voluntary=cause is None))
         if self._interruptible:
             self._interruptible = False
@@ -209,7 +210,8 @@ class Sender:
     # --- sending ---
 
     async def _serve(self) -> None:
-        """Process batches and commands until closed. Each stays queued until in flight or done, to survive a reopen."""
+        """Process the writer's queued batches and commands until it closes. An item leaves the queue only once it is
+        sent or done, so that it is not lost if the stream must be reopened."""
         queue, sent_bytes = self._queue, 0
         while self.failure is None:
             queue.wakeup.clear()
@@ -256,7 +258,8 @@ class Sender:
         await self._segment.send(entries)
 
     async def _send_remainder(self, segment: SegmentWriter) -> bool:
-        """Send the partly filled entry or a control record if one is due; return whether it was."""
+        """When it is due, send the partly filled entry, or else a control record that makes the last records visible to
+        readers. Return whether anything was sent."""
         packer, visibility = segment.packer, self._policy.visibility
         if self._ownership.in_doubt:
             visibility = Visibility.ACK  # hidden records without a lock would look like a dead writer's
@@ -374,7 +377,8 @@ class Sender:
         self._pauses.reset()
 
     async def _reopen(self, cause: BookKeeperError) -> None:
-        """Recover the writer's own segments. Raises the last error if it is permanent or the time is up."""
+        """Recover the writer's open segments after a failure so that it can continue. Retry until an error is permanent
+        or `reopen_timeout` has passed, then raise the last error."""
         if self._outage_deadline is None:
             self._outage_deadline = self._runtime.now() + self._reopen_timeout
         while self.failure is None and _is_transient(cause) and self._runtime.now() < self._outage_deadline:
@@ -424,7 +428,8 @@ class Sender:
 
 
 def _is_transient(error: BookKeeperError) -> bool:
-    """Return whether reopening the writer may help. Autorecovery or its own late change can cause `NotOwnerError`."""
+    """Return whether reopening the writer may overcome an error. This includes `NotOwnerError`, which autorecovery or
+    the writer's own delayed metadata update can cause without another writer taking over."""
     if isinstance(error, ClientClosedError | ClientError | AccessError):
         return False
     return isinstance(error, BKError | TransmitError | NotOwnerError | LockError | ServiceUnavailable | SessionLost)

@@ -52,7 +52,7 @@ class SettingsRecord:
         return decode_policy(await self.own(), self._name)
 
     async def guard(self) -> list[Operation]:
-        """Return the conditions that a transaction must include to change these settings."""
+        """Return extra checks to commit with a change of these settings. The namespace's defaults need none."""
         return []
 
     async def update(self, change: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> None:
@@ -109,7 +109,7 @@ class StreamSettings(SettingsRecord):
         return decode_policy(own if defaults is None else defaults.value | own, self._name), _schema_in(own)
 
     async def keyed(self) -> bool:
-        """Return whether the stream's records have keys (codec kv1), even if the rest of the policy is invalid."""
+        """Return whether the stream's records have keys and headers, even if the rest of its policy is invalid."""
         settings = await self.own()
         if CODEC not in settings and (defaults := await self._records.get()) is not None:
             settings = defaults.value
@@ -134,7 +134,7 @@ class StreamSettings(SettingsRecord):
             )
 
     async def require_keyed(self) -> None:
-        """Enable record keys (codec kv1) if they are off. Raises `IncorrectParameterError` if segments prevent that."""
+        """Enable record keys on an empty stream. Raises `IncorrectParameterError` if an unkeyed stream has segments."""
         if await self.keyed():
             return
         listing = await self._tree.children(self._paths.segments, fresh=True)
@@ -146,21 +146,22 @@ class StreamSettings(SettingsRecord):
             raise IncorrectParameterError(f"stream {self._name} is not keyed; convert it with `{command}`")
 
     async def schema(self) -> StreamSchema | None:
-        """Return the schema, or None unless the stream is typed."""
+        """Return the stream's row schema, or None if it has none."""
         return _schema_in(await self.own())
 
     async def schema_for(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Return the stream's schema, evolved to fit rows of type `row`, without storing it. Raises `SchemaError`."""
+        """Return the stream's schema extended to fit the columns in `row`, without storing it. Raises `SchemaError`."""
         return await self._changed_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def evolve_schema(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Store and return the schema that the stream needs for rows of type `row`. Raises as `change_schema`."""
+        """Extend the stream's stored schema to fit the columns in `row`, and return it. Raises as `change_schema`."""
         return await self.change_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def change_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:
-        """Store and return `change(schema, row)`; an empty stream without a schema gets that of `row`. Idempotent.
+        """Update the stream's schema to `change(schema, row)` by compare-and-set, and return the result. Idempotent.
 
-        Raises `SchemaError`, `StreamNotFoundError`, `StreamConflictError`.
+        `row` is a struct type that lists columns. An empty stream without a schema gets exactly those columns. Raises
+        `SchemaError`, `StreamNotFoundError`, `StreamConflictError`.
         """
         self._check_writable()
         await self._logs.load(self._name)
@@ -188,7 +189,7 @@ class StreamSettings(SettingsRecord):
 
 
 def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:
-    """Return the schema unchanged. Raises `SchemaError` unless it already holds these columns."""
+    """Check that a schema already has the columns in `row`, at least as wide, and return it. Raises `SchemaError`."""
     wanted = schema.with_columns(row).columns
     if different := [f"{name} {kind}" for name, kind in wanted.items() if schema.columns.get(name) != kind]:
         raise SchemaError(

@@ -53,7 +53,8 @@ def parse_start(text: str, now_ms: int) -> StartAt | Last:
 
 
 async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> StartAt:
-    """Turn "the last N records" into a reader's start. Raises `IncorrectParameterError` without sequence ids."""
+    """Convert a request for the last N records to a `start` for `open_reader`; return other starts unchanged. Raises
+    `IncorrectParameterError` if the stream's segments are too old to have sequence ids."""
     if not isinstance(start, Last):
         return start
     if not start.count:

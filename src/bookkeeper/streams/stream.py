@@ -77,7 +77,7 @@ class Stream:
     async def load(cls, context: NamespaceContext, name: str, life: int | None = None) -> Stream:
         """Look up a stream without reading its segments. Raises `StreamNotFoundError`, `StreamMetadataError`.
 
-        - `life`: `records.life` of an earlier handle, to accept only the same stream.
+        - `life`: the expected unique id of the stream. A stream recreated under this name then counts as not found.
         """
         logs = await context.locate(name)
         records = await logs.load(name)
@@ -253,9 +253,9 @@ class Stream:
         return await self.retain(stored or RetentionPolicy(), in_force)
 
     async def retain(self, policy: RetentionPolicy, in_force: Callable[[], Awaitable[bool]] | None = None) -> Retained:
-        """Apply a retention policy once. Read it after loading the stream, or it may be that of a deleted namesake.
+        """Apply a retention policy once. Segments are kept if the callback `in_force` says that it no longer applies.
 
-        - `in_force`: called once the expired segments are chosen. If it returns False, they are kept.
+        Read the policy after loading the stream, or it could belong to a deleted stream of the same name.
         """
         runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=in_force)
         if policy.age_limit is not None:

@@ -20,7 +20,8 @@ from .segments import segments_from
 
 
 def needs_tag(previous: SegmentMetadata | None, ledger_id: int) -> bool:
-    """Whether a new segment's number may have been used before: it follows a restore, or another such segment."""
+    """Return whether a new segment's positions must include its ledger id, because its number may have been used
+    before. This holds for the first segment after a metadata restore and for all later ones."""
     if previous is not None and previous.tag is not None:
         return True
     same_block = previous is not None and previous.ledger_id >> BLOCK_BITS == ledger_id >> BLOCK_BITS
@@ -33,9 +34,10 @@ def follows_restore(ledger_id: int) -> bool:
 
 
 def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
-    """Tag a position with the segment of the preceding record, so that it can later be recognised as stale.
+    """Return a position with the identity (`DLSN.tag`) of the preceding record's segment, for staleness checks.
 
-    The oldest segment stands in for its purged predecessor. A position without either is returned unchanged.
+    If that is the most recently deleted segment, the oldest remaining one is used instead. If the segment is otherwise
+    unknown, the position is returned unchanged.
     """
     number = _anchor(position)
     anchor = segments[0] if segments and 0 < number == segments[0].number - 1 else _numbered(segments, number)
@@ -43,9 +45,10 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
 
 
 def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Return whether a position's tag shows that it is from segments lost to a restore or re-creation of the stream.
+    """Return whether a position refers to segments that a metadata restore or a re-creation of the stream discarded.
 
-    An untagged position beyond the end passes until a tagged segment exists, so a waiting reader checks again.
+    For a position past the stream's end that has no ledger id, this shows only once a new segment exists, so a waiting
+    reader must check again.
     """
     tag, number = position.tag, _anchor(position)
     if tag is None or number < 1:
@@ -58,7 +61,8 @@ def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -
 
 
 def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
-    """Return the number of the first segment written after a position became stale. It may not exist yet."""
+    """Return the number of the first segment written after the metadata restore or stream re-creation that invalidated
+    a position. That segment may not exist yet."""
     tag = position.tag
     assert tag is not None
     newer = (each for each in segments if (each.tag is not None if tag == UNTAGGED else each.ledger_id > tag))
@@ -74,7 +78,7 @@ def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | 
 
 
 def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether the segment that issued a position is still listed: its own, or that of the preceding record."""
+    """Whether the ledger id that a position carries matches its segment in this list, or the preceding record's."""
     tag, numbers = position.tag, (_anchor(position), position.segment)
     return tag is not None and any(_issued_by(_numbered(segments, number), tag) for number in numbers)
 
@@ -95,12 +99,13 @@ def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
 
 
 def is_reached(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether the stream has, or had, the segment of the record just before a position."""
+    """Whether a position is valid, and the stream has been written at least up to the preceding record's segment."""
     return _anchor(position) <= (segments[-1].number if segments else 0) and first_unseen(segments, position) is None
 
 
 def follows_purged_anchor(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a position may be stale unnoticed, because the record before it was in the newest purged segment."""
+    """Whether the segment list cannot show if a position is stale, because the record before that position was in the
+    most recently deleted segment."""
     first = segments[0] if segments else None
     if first is None or first.tag is None or position.tag in (None, first.tag):
         return False

@@ -83,7 +83,8 @@ class WriterCore:
         return data
 
     def append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
-        """Queue self-encoding records at once. The caller validates them, bounds their size, and must not `reopen`."""
+        """Queue records that the caller encodes into entries, and return a future of their positions. The caller must
+        validate them and limit the queued bytes, and must not have opened the writer with `reopen`."""
         self.check()
         return self.queue.add_encoded(records).future
 

@@ -26,7 +26,8 @@ def has_cookie(root: str) -> bool:
 
 
 def check_data_is_not_elsewhere(sources: Sources, config: ServerConfiguration, options: Mapping[str, object]) -> None:
-    """Raise `ConfigurationError` if the bookie's data is only where Java or an earlier release would look for it."""
+    """Keep a bookie from starting empty because Java or an earlier release parsed its directory settings as other
+    paths. Raises `ConfigurationError` if its data is at those paths instead."""
     earlier = _earlier_reading(sources.text)
     for key in DIRECTORY_KEYS:
         roots = getattr(config, key) or []

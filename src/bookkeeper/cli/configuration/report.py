@@ -76,7 +76,7 @@ class Report:
 
 
 async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Report:
-    """Run the checks of a bookie's startup. `defaults`: list the settings that were not given too."""
+    """Run a bookie's startup checks and return a report. With `defaults`, it also lists unchanged settings."""
     report = Report(warnings=list(likely_mistakes(sources)), java_obstacles=list(differences_from_java(sources)))
     with report.step():
         config = sources.resolve()

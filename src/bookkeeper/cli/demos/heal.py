@@ -132,7 +132,7 @@ class _Demo:
 
 
 async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int], expected: Sequence[bytes]) -> int:
-    """Check a bookie's copies of consecutive entries. Those that a batch read does not confirm are read singly."""
+    """Compare a bookie's replicas of entries with the demo's input, and return their number. Raises `DemoFailure`."""
     digest, done = digest_of(replicas.metadata), 0
     while done < len(entries):
         first = entries[done]

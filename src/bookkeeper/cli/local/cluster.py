@@ -74,7 +74,7 @@ class BookieProcess:
 
     @property
     def serves(self) -> bool:
-        """Whether the bookie's process has logged that it is ready. A registration could be an earlier process's."""
+        """Whether the bookie has logged that it is ready. Its registration is no proof, as it may be stale."""
         return any(re.fullmatch(r"bookie \S+ serves", line) for line in self._log_lines())
 
     def describe_exit(self) -> str:

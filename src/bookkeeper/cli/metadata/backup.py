@@ -147,7 +147,8 @@ async def write_backup(driver: MetadataDriver, header: Header, namespaces: Seque
 
 
 def _check_destination(path: Path, instance_id: str) -> None:
-    """Refuse to overwrite any file but a backup with this instance id, so it survives re-initialising the cluster."""
+    """Raise `BackupError` if writing to `path` would overwrite anything but a backup with this instance id. This
+    protects the last good backup after a cluster is re-initialised."""
     if not path.parent.is_dir():
         raise BackupError(f"directory {path.parent} does not exist")
     if not path.exists():
@@ -235,7 +236,7 @@ async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
 
 
 def _ledger(ledger_id: int, data: bytes, ctime_ms: int) -> Ledger:
-    """Build a ledger's backup record. Embeds the creation time, unless re-encoding would change anything else."""
+    """Build a ledger's backup record, adding the creation time to its metadata if that can be re-encoded exactly."""
     try:
         metadata = ledger_format.parse(data, ledger_id, ctime_ms)
         if ctime_ms >= 0 and ledger_format.serialize(metadata) == data:

@@ -42,7 +42,7 @@ def is_bound(node: Node | None) -> bool:
 
 
 async def _children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
-    """Return the child paths of these metadata nodes, except ZooKeeper's own and BookKeeper's in a ledgers root."""
+    """List the children of these metadata nodes, skipping ZooKeeper's and BookKeeper's internal nodes."""
     paths = []
     for start in range(0, len(parents), AT_ONCE):
         batch = parents[start : start + AT_ONCE]

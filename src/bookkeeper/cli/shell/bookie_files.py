@@ -19,7 +19,8 @@ _HEX = re.compile("[0-9a-fA-F]{1,16}")
 
 
 def bookie_settings(conf: Path | None, **overrides: Any) -> ServerConfiguration:
-    """Load a bookie's settings with `overrides`, replacing failed directories by those it uses in their place."""
+    """Load a bookie's settings with `overrides` applied. A directory on a failed disk is replaced by the directory that
+    the bookie now uses in its place."""
     config = required(Sources(conf)).load(**overrides)
     return substitutes.applied(config, substitutes.on_disk(RealFiles(), config))
 

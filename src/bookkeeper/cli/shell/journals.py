@@ -79,7 +79,8 @@ def readjournal(
 
 
 def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None, bool]:
-    """Return a journal's end offset if the next journal's header has it, and whether it is the last journal."""
+    """Return the offset at which a journal file should end, and whether it is the newest journal file. The offset comes
+    from the following file's header, and is None if it is not recorded there."""
     later = [found for found in journal_ids(files.listdir(str(path.parent))) if found > journal_id]
     for found in later:
         with files.open(str(path.parent / journal_name(found))) as file:

@@ -300,7 +300,7 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
 
 
 async def _identity(namespace: Namespace, name: str) -> int:
-    """Return a stream's creation stamp, so that a user's confirmation cannot apply to a later stream of that name."""
+    """Return a number that changes if the stream is recreated, to detect that during a confirmation prompt."""
     return (await Stream.load(namespace.context, name)).records.life
 
 

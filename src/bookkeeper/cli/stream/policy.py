@@ -193,7 +193,7 @@ def policy(
 
 
 async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:
-    """If a stream is a topic partition, return its policy with the broker's retention, including namespace limits."""
+    """Return a stream's policy, with the retention that the Kafka broker applies if the stream is a topic partition."""
     if name is None or own.retention is None:
         return own
     topics, stream = Topics(namespace), namespace.context.logs.paths(name).name

@@ -76,7 +76,7 @@ def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
 
 
 def _start(text: str) -> StartAt | Last | None:
-    """Parse the start position in `--from`. Return None if it is empty: reading resumes where the subscriber was."""
+    """Parse the start position given with `--from`, or return None if the option is empty."""
     try:
         return parse_start(text, time.time_ns() // 1_000_000) if text else None
     except IncorrectParameterError as error:

@@ -36,7 +36,8 @@ class ArchivedRange:
 
     @classmethod
     def of(cls, stream: str, copy: Offloaded, first: int, last: int, slot: int, stop: int | None) -> ArchivedRange:
-        """Return a range of an offloaded segment, from `slot` of entry `first` to before slot `stop` of `last`."""
+        """Describe a read of the entries `first` to `last` of an offloaded segment. It starts at record number `slot`
+        of the first entry, and ends before record number `stop` of the last entry, if given."""
         size, tag = copy.bytes * (last - first + 1) // copy.entries, copy.segment.tag
         return cls(copy.uri, copy.rows, first, last, slot, stop, size, copy.sums, tag=tag, stream=stream)
 

@@ -58,7 +58,8 @@ def file_name(stream: str, number: int, ledger_id: int) -> str:
 def with_rows(
     schema: pa.Schema, batches: Iterable[pa.RecordBatch], typed: StreamSchema | None
 ) -> tuple[pa.Schema, Iterable[pa.RecordBatch]]:
-    """Add a typed stream's decoded payloads to its record batches as a struct column, all null where undecodable."""
+    """Return the Arrow schema and record batches with an extra struct column of decoded rows, if the stream has a row
+    schema (`typed`). A payload that cannot be decoded gives null fields."""
     wanted = struct_of(each for each in typed.row.fields if _fits_parquet(each[1])) if typed is not None else None
     if typed is None or wanted is None or not wanted.fields:
         return schema, batches
@@ -70,7 +71,7 @@ def with_rows(
 
 
 def _fits_parquet(column: DataType) -> bool:
-    """Return whether Parquet can hold a column's type. Earlier releases allowed others, which stay in the payload."""
+    """Return whether Parquet can store a column type. Streams from earlier releases may have types that it cannot."""
     try:
         check_storable(column, depth=1)
     except SchemaError:
@@ -133,7 +134,7 @@ def _existing(files: fs.FileSystem, path: str, identity: str) -> Archived | None
 
 
 def _starts_by(files: fs.FileSystem, path: str, sequence_id: int) -> bool:
-    """Return whether a file's first record has at most this sequence id."""
+    """Return whether a segment's Parquet file starts at or before the record with this sequence id."""
     with opened(files, path) as parquet:
         first = next(parquet.iter_batches(1, columns=["sequence_id"]), None)
     return first is not None and first["sequence_id"][0].as_py() <= sequence_id

@@ -63,7 +63,8 @@ def infer(
 def _fragments(
     held: Sequence[int], bookies: int, size: int, write: int, most: int
 ) -> dict[int, tuple[int, ...]] | None:
-    """Split a ledger's entries into fragments. Return their ensembles by first entry, or None if more than `most`."""
+    """Infer the ensemble of each fragment of a ledger, for a given ensemble size and write quorum. Return the ensembles
+    by first entry id, or None if none fit or more than `most` fragments are needed."""
     if write > size or size > bookies:
         return None
     ensembles: dict[int, tuple[int, ...]] = {}

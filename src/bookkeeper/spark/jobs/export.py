@@ -79,7 +79,7 @@ class Output:
         self._names = {info.path.removeprefix(self.root).lstrip("/") for info in found if info.type is fs.FileType.File}
 
     def exported(self, options: ReadOptions, append: bool) -> dict[int, Exported]:
-        """Return the ledgers of earlier exports. Raises `ExportError` if this export cannot be appended to them."""
+        """Return the totals already exported for each ledger. Raises `ExportError` if appending is not possible."""
         if OLD_MANIFEST in self._names:
             raise ExportError(f"{self.root} holds an export of an older layout: choose another output, or remove it")
         if not self.manifest.generations:
@@ -93,7 +93,8 @@ class Output:
         return self.manifest.ledgers()
 
     def unlisted(self, resume: bool) -> set[str]:
-        """Return the non-hidden files that the export's manifest lacks. Without `resume`, any raises `ExportError`."""
+        """Return the data files that are not in the export's manifest, which an interrupted export may have left.
+        Raises `ExportError` if there are any and `resume` is false."""
         left = {
             name
             for name in self._names - set(self.manifest.paths())
@@ -107,7 +108,7 @@ class Output:
         return left
 
     def check(self, plan: Plan, append: bool, resume: bool) -> list[str]:
-        """Return an interrupted export's files that this one cannot reuse. Raises `ExportError` for unrelated files."""
+        """Return the outdated files left by an interrupted export. Raises `ExportError` for unrelated files."""
         foreign = sorted(self.unlisted(resume) - {part_name(ranges) for ranges in plan.partitions})
         # Ledgers may have grown since, so that the interrupted export had other file names.
         outdated = [name for name in foreign if append and PART.fullmatch(name)]

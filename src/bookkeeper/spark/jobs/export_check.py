@@ -28,10 +28,9 @@ class Written(NamedTuple):
 def reconcile(
     plan: Plan, rows: Iterable[Any], exported: Mapping[int, Exported], fail_on_data_loss: bool
 ) -> list[dict[str, Any]]:
-    """Check the tasks' results (`rows`) against the plan and earlier exports, and return the manifest's ledger list.
+    """Check an export's task results (`rows`) against its plan, and return manifest rows for new or changed ledgers.
 
-    Unchanged ledgers are omitted. Raises `ExportError` for a mismatch; missing entries are one only with
-    `fail_on_data_loss`.
+    Raises `ExportError` if entry or byte counts differ. Missing entries are tolerated unless `fail_on_data_loss`.
     """
     written = _written(rows)
     wanted = _planned(plan)

@@ -95,7 +95,8 @@ def write_part(
     compression: str,
     resume: bool,
 ) -> Part:
-    """Export entry ranges to one file; `resume` reuses a valid one. Raises `ExportError` if verification fails."""
+    """Export entry ranges to one Parquet file, and return its name, size and checksums. With `resume`, a valid existing
+    file is reused. Raises `ExportError` if verification fails."""
     name = part_name(ranges)
     path = f"{root}/{name}"
     wanted = sum(piece.entries for piece in ranges)

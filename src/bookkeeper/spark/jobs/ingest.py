@@ -221,7 +221,8 @@ def job_errors() -> Iterator[None]:
 
 
 class Run:
-    """One ingest run, and its report so far. `settle`: the seconds for which a new file may still be written to."""
+    """Performs one ingest run and builds its report. `settle` is the default number of seconds for which a file must be
+    unmodified before it counts as completely written."""
 
     def __init__(self, spark: SparkSession, plan: IngestPlan, settle: float = 0) -> None:
         self._spark, self._plan, self._settle, self._started = spark, plan, settle, time.monotonic()
@@ -251,7 +252,7 @@ class Run:
         return checkpoint
 
     def open(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Load a locked ingest checkpoint for writing, and complete a batch that was published only in part."""
+        """Load and return the locked ingest checkpoint, and complete any commit that a crash interrupted."""
         self._finish_publishing(self.load(checkpoint).state.sink)
         checkpoint.save()
         return checkpoint
@@ -271,7 +272,7 @@ class Run:
         return self.shape.checked(self.shape.evaluate(native.padded(rows, stored), verbatim=False), "row")
 
     def batches(self, checkpoint: Checkpoint) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
-        """Yield the files of each batch, their validated rows, and the dialect and columns to checkpoint with them."""
+        """Yield each batch to write: its files, its validated rows, and the parsing choices to checkpoint."""
         state, shape = checkpoint.state, self.shape
         scanner = self._classify(checkpoint)
         if not self._found.deliveries:
@@ -355,10 +356,10 @@ class Run:
             self._clean_leftovers(checkpoint)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
-        """Delete or archive the ingested files that `cleanSource` left as too recent, or because their run failed.
+        """Apply the option `cleanSource` to files that earlier runs ingested but did not delete or archive.
 
-        Name, size and time do not prove that a file is still the stored one, so each is read again. One that differs
-        or cannot be cleaned only causes a warning, so that it does not fail every later run.
+        Each file is read again to confirm that its content is what was stored. A file that differs or cannot be removed
+        only causes a warning, so that it does not fail every later run.
         """
         listed: dict[object, SourceFile] = {(each.name, each.size, each.modified): each for each in self._listing.files}
         scanner, warnings = self._scanner(checkpoint.state.decisions), list(self.report.warnings)
@@ -379,7 +380,8 @@ class Run:
     def _clean(
         self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, FileRecord], bool]
     ) -> None:
-        """Remove, with `clean`, the source files that are fully ingested and no longer written, and checkpoint that."""
+        """Remove the source files that are fully ingested and no longer being written, and record that in the
+        checkpoint. The callback `clean` deletes or archives one file, and returns whether it did."""
         removed: dict[str, FileRecord] = {}
         try:
             for key, file in files.items():
@@ -485,7 +487,7 @@ class Run:
         raise OptionError(f"the schema must be like 'id bigint, price decimal(10,2)': {cause}")
 
     def _finish_publishing(self, sink: str) -> None:
-        """Complete a batch that a killed Spark driver published in part. Any publish with its sink id does so first."""
+        """Complete the sink's last commit if a crash of the Spark driver interrupted it."""
         marker = self._marker(sink)
         if marker is not None and marker.state is State.PUBLISHING:
             key = PublishKey(sink, marker.epoch, marker.fingerprint, marker.query)
@@ -513,7 +515,7 @@ class Run:
         self._call(lambda namespace: namespace.context.settings(stream).evolve_schema(row, convert=True))
 
     def _hidden_topic(self) -> list[str]:
-        """Warn of a stream with the name of a topic, such as release 0.2.0 created after a file without rows."""
+        """Return a warning if the target stream has a topic's name, as that topic's consumers will not see the rows."""
         name = self._plan.stream
         topic = (self._call(lambda namespace: Topics(namespace).stored()) or {}).get(name)
         if topic is None or name in topic.streams or name not in self._streams(name):

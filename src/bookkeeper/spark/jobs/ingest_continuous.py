@@ -1,4 +1,4 @@
-"""Ingest that keeps running: one run after another on a thread, under one lock of the checkpoint."""
+"""Continuous ingest: a background thread repeats the ingest job, and holds the checkpoint's lock throughout."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ class Deletion(NamedTuple):
 def wanted(
     segments: Sequence[SegmentMetadata], done: Iterable[int], completed_before: int, keep: int
 ) -> list[SegmentMetadata]:
-    """Return the segments to offload: completed, old enough, not among the `keep` newest, not truncated, not `done`."""
+    """Return the segments to offload: those completed by the time `completed_before`, except the `keep` newest, fully
+    truncated ones, and those already offloaded (`done`)."""
     skipped = {*done, *_newest(segments, keep)}
     return [
         segment

@@ -272,7 +272,8 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
 async def _repairable(
     namespace: Namespace, live: Sequence[SegmentMetadata], copies: Iterable[Offloaded]
 ) -> list[SegmentMetadata]:
-    """Return the offloaded segments that still have ledgers, ignoring later truncation of those copied in full."""
+    """Return the offloaded segments whose Parquet files can be rewritten because their ledgers still exist. A segment
+    that was offloaded whole is returned as untruncated, so that its new file has the same rows."""
     ledgers = {segment.ledger_id for segment in live}
     found = []
     for copy in copies:
@@ -360,7 +361,7 @@ def _refuse(problems: Iterable[str]) -> None:
 
 
 async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMetadata]:
-    """Delete the ledgers that an offload planned to, except those that a subscriber has come to need during the job."""
+    """Delete the ledgers in an offload plan, except any that a subscriber now needs, and return their segments."""
     unread = await _unread(namespace, plan.name)
     read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
     if len(read) < len(plan.doomed):
@@ -369,9 +370,7 @@ async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMet
 
 
 async def _unread(namespace: Namespace, name: str) -> DLSN | None:
-    """Return the slowest subscriber's position, or None without subscribers.
-
-    One without a position needs everything.
-    """
+    """Return the position of a stream's slowest subscriber, or None without subscribers. A subscriber that has no
+    position yet counts as being at the start of the stream."""
     positions = (await namespace.subscriptions(name).list()).values()
     return min((position or LOWER_BOUND for position in positions), default=None)

@@ -219,10 +219,8 @@ class _LedgerRepair:
         return self.rows
 
     def _unfinished(self, status: str, detail: str) -> list[Row]:
-        """Return the result rows of a ledger's interrupted repair.
-
-        `status` goes to the bad replicas that were not reached, and to moves to other bookies, which are unconfirmed.
-        """
+        """Return the result rows of a ledger whose repair was interrupted. Ranges not yet repaired get the given
+        `status`, as do ranges moved to another bookie, because the move is unconfirmed."""
         return [
             _row(finding, status, detail=detail) if row is None or row[5] == "moved" else row
             for finding, row in zip_longest(self._findings, self.rows)
@@ -289,7 +287,7 @@ class _LedgerRepair:
             raise first_error
 
     async def _counted(self, copy: Awaitable[object]) -> None:
-        """Await the copying of entries. Count the replicas only on success, as after a failure they are rewritten."""
+        """Await a copy operation and, if it succeeds, add the replicas and bytes that it wrote to the totals."""
         stats = self._repairs.repair.stats
         copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
         await copy

@@ -79,7 +79,7 @@ def spark_job(job: Job) -> Job:
 
 
 def dataframe_job(job: Job) -> Job:
-    """Decorate a job that uses only DataFrames, so also runs on Spark Connect, to get the session's S3 settings."""
+    """Decorate a job so that it uses the session's S3 settings. Unlike `spark_job`, this allows Spark Connect."""
 
     @wraps(job)
     def run(spark: SparkSession, *arguments: Any, **options: Any) -> Any:

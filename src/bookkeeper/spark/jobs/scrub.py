@@ -237,7 +237,7 @@ def _task_function(work: ScrubRun, counter: Counter) -> Callable[[Session, _Unit
 
 
 def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
-    """Run a Spark job that finds the replicas that bookies should store but do not list, in ledgers yet to scrub."""
+    """Fetch the bookies' entry lists in a Spark job, and return the missing replicas of each ledger left to scrub."""
     options = work.options
     left = {piece.ledger_id for n, unit in enumerate(work.plan.units) if n not in work.done for piece in unit}
     ledgers = [(one.ledger_id, one.last) for one in work.plan.ledgers if one.ledger_id in left]
@@ -263,7 +263,7 @@ def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
 
 
 def _unlisted_in(unlisted: Unlisted, unit: Sequence[ScrubRange]) -> Unlisted:
-    """Of the replicas that bookies do not list as stored, return those within one task's entry ranges."""
+    """Select, from the replicas missing from bookies' entry lists, those within one scrub task's entry ranges."""
     mine: Unlisted = {}
     for piece in unit:
         if found := piece.within(unlisted):
@@ -320,7 +320,7 @@ def _entry_findings(check: RangeCheck, metadata: LedgerMetadata) -> Iterator[_Fi
 
 
 def _runs(found: list[_Finding]) -> Iterator[tuple[int, _Finding]]:
-    """Merge consecutive entries with the same finding, and yield each run's first entry id and last finding."""
+    """Group consecutive entries that have the same problem. Yield each group's first entry id and last `_Finding`."""
 
     def kind(numbered: tuple[int, _Finding]) -> tuple[str, str, str, int]:
         number, one = numbered

@@ -148,7 +148,7 @@ def _held_up_to(schedule: Distribution, index: int, last: int) -> int:
 
 
 async def _lengths(bk: BookKeeper, snapshot: Snapshot, ends: list[int]) -> tuple[list[int], bool]:
-    """Return the payload bytes of the fragments that end at `ends`, and whether the values are exact."""
+    """Return the payload bytes of each fragment, given their last entry ids, and whether all sizes are exact."""
     totals = [0]
     exact = True
     if len(ends) > 1:

@@ -40,7 +40,7 @@ class Limits:
         return self == UNLIMITED
 
     def load(self, cost: Cost) -> float:
-        """Return the fraction of the tightest limit that a read uses."""
+        """Return how full a read of this size would make a micro-batch, where 1.0 means that a limit is reached."""
         limits = (self.entries, self.bytes, self.records)
         return max((used / limit for used, limit in zip(cost, limits, strict=True) if limit is not None), default=0.0)
 
@@ -58,12 +58,13 @@ class MinBatch:
     """The longest wait for enough entries, in seconds: the option `maxTriggerDelay`."""
 
     def is_due(self, entries: int, waited: float | None) -> bool:
-        """Return whether to run a batch now. `waited`: seconds since this Spark driver's last batch, if it had one."""
+        """Return whether enough entries are waiting, or enough time has passed, to run a micro-batch. `waited` is the
+        seconds since the previous batch, or None for the driver's first batch, which is always due."""
         return waited is None or waited >= self.delay or entries >= self.entries
 
 
 def entry_shares(backlogs: Mapping[str, Sequence[Backlog]], limits: Limits) -> dict[str, int]:
-    """Return how many entries a micro-batch takes from each stream or raw ledger, given its unread ones per ledger."""
+    """Return how many entries a micro-batch takes from each stream or raw ledger, in proportion to its backlog."""
     counts = {name: sum(part.entries for part in parts) for name, parts in backlogs.items()}
     loads = {name: sum(limits.load(part.cost(part.entries)) for part in parts) for name, parts in backlogs.items()}
     if (total := sum(loads.values())) <= 1:
@@ -123,7 +124,8 @@ def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
 
 
 def _fill(parts: Sequence[Backlog], limits: Limits, room: float) -> int:
-    """Count the first unread entry, plus the next ones that fit into the fraction `room` of a micro-batch's limits."""
+    """Return how many unread entries of one stream or ledger a micro-batch takes: the first, plus as many more as fit
+    into `room`, which is a fraction of the batch's size limits."""
     taken = 1
     for number, part in enumerate(parts):
         count = part.entries - (number == 0)

@@ -78,7 +78,7 @@ class ArchiveReader:
 
 
 def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:
-    """Return the mask of an offloaded file's rows that lie within the positions and transaction ids of `piece`."""
+    """Return a mask of the rows from an offloaded Parquet file that lie within the range being read."""
     entry, slot = batch.column("entry_id"), batch.column("slot")
     begun = pc.or_(
         pc.greater(entry, piece.first),

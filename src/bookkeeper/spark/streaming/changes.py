@@ -40,7 +40,7 @@ class SourceChanges:
             )
 
     async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
-        """Report that a stream was overwritten at or after the query's position, unless it has just started there."""
+        """Warn or raise if an overwrite has replaced a stream's records since the query reached its current offset."""
         at, first, catalog = reached.positions.get(name), stream.layout.earliest, stream.history.catalog
         if (
             at is None

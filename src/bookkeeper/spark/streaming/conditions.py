@@ -45,7 +45,8 @@ class Conditions:
         return tuple(name for name in self.__slots__ if name != "stored" and getattr(self, name) != ALL)
 
     def may_hold(self, segment: SegmentMetadata, *, keyed: bool, by_txid: bool) -> bool:
-        """Return whether a segment may have records that match `where`. `by_txid`: transaction ids are times."""
+        """Return whether a segment's metadata allows any of its records to match the read option `where`. Set `by_txid`
+        if the `timestamp` column is derived from transaction ids."""
         last_txid = segment.last_txid if segment.completed else MAX_LEDGER_ID
         first = segment.sequence_id
         last = first + segment.records - 1 if segment.completed else MAX_LEDGER_ID
@@ -59,7 +60,7 @@ class Conditions:
         return all(bounds.pieces(least, greatest) for bounds, least, greatest in known)
 
     def filtered(self, batches: Iterable[pa.RecordBatch], columns: list[str]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows that match `where`, projected to `columns`. The input must have the columns it compares."""
+        """Filter Arrow batches by the read option `where`, and yield them with only the given columns."""
         for batch in batches:
             rows = batch
             for name in self.columns:

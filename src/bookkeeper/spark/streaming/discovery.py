@@ -49,7 +49,8 @@ async def wait_until_created(namespace: Namespace, topics: Topics, options: Stre
 async def schemas_of(
     namespace: Namespace, options: StreamOptions, *, unused: bool = False
 ) -> dict[str, StreamSchema | None]:
-    """Return the schema of each stream that read options select. `unused`: also those without schema and records."""
+    """Return the row schema, or None, of each stream that the read options select. Streams that have no schema and were
+    never written to are omitted unless `unused` is set."""
     names = await selected_streams(namespace, Topics(namespace), options)
     used = await gather_bounded(namespace.context.logs.max_segment, names, AT_ONCE)
     schemas = await gather_bounded(namespace.schema, names, AT_ONCE)

@@ -1,4 +1,4 @@
-"""Plans a streaming query on raw ledgers. Its positions have segment 0 and name the next entry."""
+"""Plans a streaming query on raw ledgers. A position is a DLSN with segment number 0 and the next entry id to read."""
 
 from __future__ import annotations
 

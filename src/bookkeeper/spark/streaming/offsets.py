@@ -58,9 +58,9 @@ class Offset:
             raise OptionError(f"the checkpoint has an invalid offset for this source ({error}): {found}") from None
 
     def to(self, positions: Positions, added: Positions | None = None) -> Offset:
-        """Return the end offset of a batch that starts here; this very object for an empty batch after the first.
+        """Build the end offset of a micro-batch that reads from this offset up to `positions`.
 
-        `added` has the start of each stream or ledger that this offset lacks.
+        `added` gives the start positions of newly found streams. An empty batch, except the first, returns `self`.
         """
         if not self.first and positions == self.positions:
             ledgers = ((position.tag, self.positions[name].tag) for name, position in positions.items())
@@ -70,7 +70,8 @@ class Offset:
         return Offset(self.kind, positions, initial if self.first or initial else None)
 
     def start_for(self, end: Offset) -> Offset:
-        """Return the actual start of the batch from here to `end`, using the starts recorded in `end`."""
+        """Return the true start offset of the micro-batch from this offset to `end`. Spark does not checkpoint where
+        reading of a stream began, so those positions are recorded in `end`."""
         if end.initial is None:
             return self
         if self.first:

@@ -100,7 +100,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return self._driver.run(lambda planner: planner.initial_offset()).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """Return one of the limits on a micro-batch's size, to signal that there are any. All of them are applied."""
+        """Tell Spark whether micro-batches are limited in size. Spark takes one limit, but the planner applies all."""
         from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows, ReadMinRows
 
         limits = self._options.limits
@@ -139,7 +139,8 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return list(partitions)
 
     def commit(self, end: dict[str, Any]) -> None:
-        """Move the subscriber `sourceId` past a finished batch. Spark calls this late, and not for the last one."""
+        """Store a finished batch's end as the position of the stream subscriber that the option `sourceId` names. Spark
+        calls this with a delay, and never for a query's last batch."""
         if self._options.source_id is None or end == self._committed:
             return
         self._committed = end
@@ -177,12 +178,12 @@ class RefusedQuery(DataSourceStreamReader):
         return []
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:  # noqa: ARG002
-        """Raise the query's option error in a task. Spark builds the tasks' reader separately, so it alone may fail."""
+        """Raise the error about invalid options in a task, whose reader Spark creates separately from the driver's."""
         with plain_errors():
             raise self._error
 
 
 def adopt_ledger_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
-    """Return the options with the columns of a user's schema for raw ledgers. Raises `OptionError`."""
+    """Return streaming options that select the ledger columns given with `.schema(...)`. Raises `OptionError`."""
     reads = adopt_schema(options.reads, schema)
     return replace(options, reads=reads, columns=reads.columns)

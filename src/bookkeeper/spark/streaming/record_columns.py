@@ -81,7 +81,8 @@ class Columns:
         return split_keyed(self._records.payloads)
 
     def _txids(self) -> buffers.Int64s:
-        """Return the records' transaction ids, raised to the segment's first if written before it was published."""
+        """Return the records' transaction ids, using the segment's first id as a minimum. Records from the Spark sink
+        may store lower ids, because they are written before their segment joins the stream."""
         return np.maximum(self._records.txids, self._segment.first_txid)
 
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
@@ -107,6 +108,6 @@ def _from(records: RecordColumns, entry: int, slot: int) -> buffers.Mask:
 
 
 def _unless_restorable(payload: bytes) -> bytes | None:
-    """Return a keyed record's bytes, or None if an offloaded file's key, value, headers and time reproduce them."""
+    """Return a keyed record's original bytes for offloading, or None if they can be rebuilt from its decoded fields."""
     record = KeyedRecord.decode(payload)
     return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

@@ -66,7 +66,7 @@ def record_schema(columns: Iterable[str]) -> StructType:
 
 
 def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
-    """Return the options with the columns of a user's schema. Raises `OptionError` for a wrong name or type."""
+    """Return read options that select the record columns given with `.schema(...)`. Raises `OptionError`."""
     columns = check_columns([field.name for field in schema.fields], tuple(TYPES))
     if not set(columns) <= set(options.every):
         raise OptionError(f"the schema has unavailable columns; choose from {', '.join(options.every)}")

@@ -92,7 +92,7 @@ class RowCondition:
         return pc.invert(held) if "not" in self.operator or self.operator in (">", ">=", "!=", "<>") else held
 
     def _compare(self, column: pa.Array, value: Any, zone: tzinfo) -> tuple[pa.Array, pa.Array]:
-        """Return where the column is less than the value, and where it is equal."""
+        """Return two row masks: `column < value` and `column == value`."""
         import pyarrow.compute as pc
 
         if value is None:
@@ -141,7 +141,7 @@ def _localized(time: datetime | None) -> datetime | None:
 
 
 def _nearest(value: Fraction, kind: DataType) -> int | Decimal:
-    """Return the greatest value of an integer or decimal type that is at most `value`, or else the type's least."""
+    """Round `value` down to the integer or decimal type `kind`, clamping it to that type's range."""
     if kind.name in _BITS:
         limit = 1 << _BITS[kind.name]
         return min(max(floor(value), -limit), limit - 1)

@@ -41,7 +41,7 @@ class _Unread(NamedTuple):
 
 
 def share_entries(layouts: Mapping[str, Layout], starts: Positions, ends: Positions, limits: Limits) -> Positions:
-    """Return where a batch of whole entries ends in each stream."""
+    """Divide a micro-batch's size limits among streams in whole entries, and return each stream's end position."""
     ranges = {name: layout.between(starts[name], ends[name]) for name, layout in layouts.items()}
     backlogs = {
         name: [Backlog(each.entries, each.extent.entry_bytes, each.extent.entry_records) for each in some]
@@ -57,7 +57,7 @@ def share_entries(layouts: Mapping[str, Layout], starts: Positions, ends: Positi
 async def share_records(
     streams: Mapping[str, RangePlanner], starts: Positions, ends: Positions, limits: Limits
 ) -> Positions:
-    """Return where a batch that may split entries ends in each stream."""
+    """Divide a micro-batch's size limits among streams in single records, and return each stream's end position."""
     counted = await gather_bounded(lambda name: _count(name, streams[name], starts[name], ends[name]), streams, AT_ONCE)
     parts = dict(zip(streams, counted, strict=True))
     shares = record_shares({name: [part.cost for part in some] for name, some in parts.items()}, limits)

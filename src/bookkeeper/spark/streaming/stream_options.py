@@ -52,7 +52,7 @@ class TypedRead:
     """The conditions of `where` on the streams' own columns, which are decoded even if they are not output."""
 
     def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
-        """Return a stream's schema. Raises `SchemaError` unless its rows convert to the columns of this read."""
+        """Check that a stream's row schema is compatible with this read, and return it. Raises `SchemaError`."""
         if schema is None:
             raise SchemaError(f"stream {stream} has no schema; read it separately, with rowMode=native")
         try:
@@ -62,7 +62,7 @@ class TypedRead:
         return schema
 
     def check_width(self, stream: str, schema: StreamSchema) -> None:
-        """Raise `SchemaError` for a column that is declared narrower than it is stored."""
+        """Raise `SchemaError` if the read declares a narrower type than the stream stores, such as int for bigint."""
         if any(changes(self.row, schema.row, added=False)):
             stored, declared = dict(leaves(schema.row)), dict(leaves(self.row))
             path = next(

@@ -42,7 +42,7 @@ RECOVERY_INTERVAL = 5.0
 
 @dataclass(frozen=True, slots=True)
 class TaskBounds:
-    """The lower or upper bounds of a batch read that tasks apply as filters, as Spark's driver cannot seek to them."""
+    """The start or end limits of a batch read that the driver cannot turn into positions, so tasks filter by them."""
 
     upper: bool
     txids: dict[str, int] = field(default_factory=dict)
@@ -154,7 +154,8 @@ class StreamPlanner(Planner):
         return starts, {**starts, **{name: stream.layout.end(starts[name]) for name, stream in self._streams.items()}}
 
     async def _discover(self, known: Positions) -> dict[str, DLSN]:
-        """Return the start of each new stream or partition. `availableNow` ignores those created after it began."""
+        """Find the streams that the query does not read yet, and return their earliest positions. With the trigger
+        AvailableNow, streams created after the query started are ignored."""
         found, target = {}, self.target
         for name in await selected_streams(self._namespace, self._topics, self._options) if target is None else target:
             if name not in known:
@@ -163,10 +164,8 @@ class StreamPlanner(Planner):
         return found
 
     async def _resume(self, positions: Positions, reached: Offset | None = None) -> Positions:
-        """Reload the streams in `positions`, forget all others, and return where reading continues in each.
-
-        - `reached`: the offset of a running query, to report the streams that were overwritten since.
-        """
+        """Reload the streams in `positions`, forget all others, and return where reading continues in each. If the
+        query's current offset (`reached`) is given, also report streams that were overwritten since."""
         starts = {}
         for name, position in positions.items():
             try:
@@ -192,7 +191,7 @@ class StreamPlanner(Planner):
         return sum(each.entries for name, stream in unread for each in stream.layout.between(starts[name], ends[name]))
 
     async def _limit(self, starts: Positions, ends: Positions) -> Positions:
-        """Return a micro-batch's ends under its size limits. Records are counted only if entries are too coarse."""
+        """Return the position at which a micro-batch must end in each stream to stay within its size limits."""
         limits, unread = self._options.limits, self._unread(starts, ends)
         layouts = {name: stream.layout for name, stream in unread.items()}
         admitted = share_entries(layouts, starts, ends, replace(limits, records=None))
@@ -203,7 +202,8 @@ class StreamPlanner(Planner):
         return await share_records(unread, starts, admitted, Limits(records=limits.records))
 
     async def commit(self, reached: Offset) -> None:
-        """Store progress as subscriber `sourceId`. A failure is only logged, as queries resume from the checkpoint."""
+        """Store the query's positions under the stream subscriber that the option `sourceId` names, if any. A failure
+        is only logged, because queries resume from Spark's checkpoint."""
         if (subscriber := self._options.source_id) is None:
             return
         for name, position in reached.positions.items():
@@ -230,7 +230,7 @@ class StreamPlanner(Planner):
         return [replace(each, archived=tuple(map(bounded, each.archived)), times=times) for each in partitions]
 
     def _is_loaded(self, name: str, start: DLSN, end: DLSN) -> bool:
-        """Return whether a stream's segments were last loaded from `start` and cover `end`, so they need no reload."""
+        """Return whether a stream's cached segment list can be reused to plan a read from `start` to `end`."""
         resumed, stream = self._resumed.get(name), self._streams.get(name)
         return resumed == start and resumed.tag == start.tag and end <= (stream.layout.end(start) if stream else start)
 
@@ -251,7 +251,7 @@ class StreamPlanner(Planner):
         return [replace(each, schemas=schemas) for each in partitions]
 
     async def _split(self, ranges: Mapping[str, Sequence[SegmentRange]]) -> list[Partition]:
-        """Group the segment ranges that the option `where` does not exclude into tasks, offloaded ones first."""
+        """Return the Spark partitions that read these segment ranges, skipping segments that `where` rules out."""
         options, cluster = self._options, self._client.service_uri
         pieces: list[EntryRange | tuple[SegmentSlice, float]] = []
         archived, slices, entry_records = [], {}, {}

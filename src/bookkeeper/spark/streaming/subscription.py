@@ -21,7 +21,7 @@ def topic_partition(stream: str) -> tuple[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """Topics by name, or by a regular expression for the full name."""
+    """The Kafka topics that a read selects, as a list of names or as a regular expression for the full name."""
 
     names: tuple[str, ...] = ()
     pattern: str | None = None

@@ -88,7 +88,7 @@ def _listed(given: Mapping[str, str]) -> list[str]:
 
 
 def _common_row(schemas: Schemas) -> DataType | None:
-    """Return the merged columns of the streams; None if there are no streams or one is untyped."""
+    """Return the union of the streams' row schemas, or None if there are no streams or one has no schema."""
     rows = [schema.row for schema in schemas.values() if schema is not None]
     if not rows or len(rows) < len(schemas):
         return None
@@ -178,7 +178,7 @@ def _matching(
     strict: bool,
     zone: tzinfo | None,
 ) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Yield the records whose typed rows match `where`, and their size. Decodes only the columns that it compares."""
+    """Filter record batches by the `where` conditions on row columns, and yield each with its size in bytes."""
     compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))
     for batch, schema in _by_schema(batches, schemas):
         # Unless it fails the read, a malformed row must count as null here too.
@@ -190,7 +190,8 @@ def _matching(
 def _by_schema(
     batches: Iterable[pa.RecordBatch], schemas: Mapping[str, StreamSchema]
 ) -> Iterator[tuple[pa.RecordBatch, StreamSchema]]:
-    """Yield batches with their stream's schema. One row header can mean different decimal types in two streams."""
+    """Split record batches by stream, and yield each part with its stream's row schema. Streams with different schemas
+    must be decoded separately, because the same bytes can mean different decimal types in each."""
     import pyarrow.compute as pc
 
     first, *others = set(schemas.values())

@@ -30,7 +30,8 @@ ROWS_PER_BATCH = 4096
 
 
 class TablePartition(InputPartition):
-    """A partition of a metadata table: packed 64-bit ledger ids, stream names, or neither for a one-task table."""
+    """The ledger ids (packed as int64) or stream names whose metadata one task reads. Both are empty for a metadata
+    table that a single task reads whole."""
 
     def __init__(self, ledgers: bytes = b"", streams: Sequence[str] = ()) -> None:
         super().__init__(None)

@@ -40,7 +40,7 @@ class TaskAppender:
     ) -> None:
         """Keep at most `max_streams` writers open, and wait up to `timeout` seconds for a stream's lock.
 
-        `partitions` are the streams of topics, which are never created here.
+        `partitions` names the streams that are Kafka topic partitions. Those are not created if they are missing.
         """
         self._partitions = partitions
         self._namespace = namespace
@@ -118,7 +118,7 @@ class TaskAppender:
         return await self._namespace.open_writer(stream, policy=self._policy, lock_timeout=self._timeout)
 
     async def _make_keyed(self, stream: str) -> None:
-        """Set the stream's codec to kv1, tolerating another task that does so concurrently."""
+        """Switch a stream to the record format with keys and headers, even if another task does so concurrently."""
         try:
             await make_keyed(self._namespace, stream)
         except StreamConflictError:

@@ -1,6 +1,6 @@
-"""Encodes an Arrow column of payloads as entry bodies, without a Python object per record (spec streams §5.2).
+"""Encodes an Arrow column of record payloads as ledger entries, without a Python object per record (spec streams §5.2).
 
-Payloads of equal size become the rows of a matrix, after a column of headers. Arrow joins others to their headers.
+Each payload is prefixed with its record header: by NumPy if all payloads have the same size, and otherwise by Arrow.
 Either way each byte is copied once.
 """
 

@@ -1,12 +1,12 @@
-"""The sink on Spark's driver: atomically publishes the draft segments that tasks wrote (spec streams §17.6).
+"""The driver side of the Spark sink: commits a batch by atomically adding the tasks' segments to their streams.
 
-`Namespace.publish_segments` stores the segments with the sink's commit marker, in one transaction or through an intent.
-After a driver crash, the marker therefore shows whether the repeated batch is already published. Empty batches are
-recorded too. Otherwise a restored checkpoint could reuse such a batch's number unnoticed, and write later rows twice.
+This step is called publishing (spec streams §17.6). It also records the batch as the sink's last commit, so that a
+batch repeated after a driver crash is recognised. Empty batches are recorded too. Otherwise a restored checkpoint could
+reuse such a batch's number unnoticed, and write later rows twice.
 
-An error ends the query, so transient errors are retried here; the publish key makes that idempotent. Small drafts are
-merged once, beforehand, so that every attempt publishes the same ledgers. After a failure Spark aborts the batch, which
-deletes its staging run, but never a ledger that was published after all.
+An error ends the query, so transient errors are retried here; publishing is idempotent. Small segments are merged once,
+beforehand, so that every attempt publishes the same ledgers. After a failure Spark aborts the batch, which deletes the
+tasks' ledgers, except any that were published after all.
 """
 
 from __future__ import annotations
@@ -160,10 +160,9 @@ async def _publish_key(
     messages: Sequence[TaskResult | None],
     attempt: _Attempt,
 ) -> PublishKey:
-    """Return the sink id, epoch and fingerprint that make publishing a batch idempotent.
+    """Return the idempotency key for committing a batch: its sink id, batch number (epoch) and content fingerprint.
 
-    A replayed batch gets the stored fingerprint. Raises `EpochConflictError` if its epoch was published with other
-    data.
+    A replay reuses the stored fingerprint. Raises `EpochConflictError` if the epoch was committed with other data.
     """
     sums: Counter[str] = Counter()
     counts: Counter[str] = Counter()
@@ -252,10 +251,10 @@ async def _prepare_streams(
 
 
 async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, attempt: _Attempt) -> None:
-    """In output mode `complete`, truncate the streams whose part of the query's result has become empty.
+    """In output mode `complete`, truncate the sink's streams for which the new batch has no rows.
 
-    This precedes the publish, so a crash in between repeats it. The streams' ends are read before the sink's last
-    commit is checked, so a stale driver cannot truncate a later batch.
+    This runs before the batch is committed, so it is repeated after a crash. The streams' ends are read before the
+    sink's last commit is checked, so a stale driver cannot truncate a later batch.
     """
     marker = await namespace.last_published(key.sink)
     names = set(marker.streams if marker is not None and marker.query == key.query else ())
@@ -273,7 +272,8 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
 
 
 def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:
-    """Return the metadata path of a batch's unpublished segments; None if no task wrote or any skipped a replay."""
+    """Return the metadata path under which a batch's tasks registered their uncommitted segments. Return None if no
+    task wrote any, or if a task skipped its rows because the batch was already committed."""
     written = [message for message in messages if message is not None]
     if any(message.skipped for message in written):
         return None
@@ -281,7 +281,7 @@ def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:
 
 
 async def end_runs(namespace: Namespace, messages: Sequence[TaskResult | None], batch: Batch | None = None) -> None:
-    """Delete the unpublished ledgers that tasks wrote. With `batch`, they are found even without commit messages."""
+    """Delete the uncommitted ledgers that tasks wrote. Pass `batch` to find them even if no task reported back."""
     runs = {(each.batch.sink, each.run) for each in messages if each is not None and each.run is not None}
     if batch is not None:
         sink = sink_path(namespace.path, batch.sink)

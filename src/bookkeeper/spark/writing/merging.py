@@ -43,7 +43,8 @@ Drafts = Mapping[str, Sequence[SegmentDraft]]
 
 
 def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
-    """Choose the unpublished segments to merge within `mergeMaxBytes`, fewest bytes copied per segment saved first."""
+    """Choose which groups of a batch's small segments to merge, copying at most `mergeMaxBytes` in total. Groups that
+    copy the fewest bytes per eliminated segment are preferred."""
     found = [merge for stream, some in drafts.items() for merge in _adjacent_groups(stream, some, policy.target)]
     chosen, room = [], policy.most
     for merge in sorted(found, key=lambda each: each.size / (each.end - each.first - 1)):
@@ -72,7 +73,7 @@ def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -
 
 
 async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: MergePolicy) -> Drafts:
-    """Merge the small segments that tasks wrote, and return all segments to publish, in their original order."""
+    """Merge the small segments that a batch's tasks wrote, and return each stream's segments to commit, in order."""
     merges = plan(drafts, policy)
     made: list[SegmentDraft | None] = []
     for start in range(0, len(merges), MAX_CONCURRENT_MERGES):

@@ -68,13 +68,13 @@ def partitions_of(fields: Fields, topic: Topic) -> buffers.Int64s:
 
 
 async def listed_topic(namespace: Namespace, name: str) -> Topic | None:
-    """Return the topic that a write to this stream name goes to. An existing stream takes precedence."""
+    """Return the Kafka topic with this name, or None if there is none or a stream of that name takes precedence."""
     topic = (await Topics(namespace).stored()).get(name)
     return None if topic is None or topic.origin is Origin.STREAM or await namespace.exists(name) else topic
 
 
 class Partitioner:
-    """Routes a task's rows to topic partitions. `only_topics`: every target is a topic, as with the option `topic`."""
+    """Routes a task's rows to Kafka topic partitions. With `only_topics`, every target name is taken as a topic."""
 
     def __init__(self, namespace: Namespace, *, only_topics: bool, create: bool) -> None:
         self._namespace = namespace

@@ -92,7 +92,7 @@ def _lacks_keys(fields: Fields) -> bool:
 
 
 def keyed_payloads(fields: Fields) -> Sequence[bytes]:
-    """Encode values with their keys, headers and timestamps in the kv1 format."""
+    """Encode each value, with its key, headers and timestamp, as the payload of one stream record."""
     columns = (fields.values, fields.keys, fields.times)
     if fields.headers is None and all(isinstance(each, Column | None) for each in columns):
         return Column(join_keyed(*(each.array if isinstance(each, Column) else None for each in columns)))
@@ -124,7 +124,8 @@ def _convert_hint(stream: str) -> str:
 
 
 async def check_schema(namespace: Namespace, stream: str, row: DataType | None) -> DataType | None:
-    """Return the type in which a stream stores rows of type `row`; None means untyped records. Raises `SchemaError`."""
+    """Check that a stream accepts rows with the schema `row`, and return the schema to encode them with. Both are None
+    for records without a schema. Raises `SchemaError`."""
     schema = await namespace.schema(stream)
     if row is not None:
         try:
@@ -141,7 +142,7 @@ async def check_schema(namespace: Namespace, stream: str, row: DataType | None) 
 
 
 async def make_keyed(namespace: Namespace, stream: str) -> None:
-    """Set a stream's codec to kv1, which stores keys, headers and event times.
+    """Switch a stream to the record format that stores keys, headers and event times (`Codec.KV1`).
 
     Raises `StreamNotFoundError`, or `StreamConflictError` on a concurrent change.
     """

@@ -56,7 +56,7 @@ class Fields:
     """The partitions that the rows name, which count only if they go to a topic."""
 
     def encoded(self, row: DataType) -> Fields:
-        """Return a copy whose typed rows are encoded as payloads of the type `row`. Raises `SchemaError`."""
+        """Return a copy with each row serialized to a payload, using the row schema `row`. Raises `SchemaError`."""
         assert isinstance(self.values, Column)
         return replace(
             self, values=Column(encode_rows(pa.RecordBatch.from_struct_array(self.values.array), row)), row=row
@@ -64,7 +64,7 @@ class Fields:
 
     @property
     def wants_keys(self) -> bool:
-        """Whether the records have keys, headers or timestamps, which need the kv1 codec."""
+        """Whether the records have keys, headers or timestamps, and so need a stream whose format stores them."""
         return self.keys is not None or self.headers is not None or self.times is not None
 
     def take(self, rows: Sequence[int]) -> Fields:

@@ -47,7 +47,7 @@ class MicroBatch(NamedTuple):
 
 
 def row_sum(payloads: Iterable[bytes], txids: Sequence[int | None] | None = None) -> int:
-    """Return a sum of record hashes, which does not depend on order or partitioning."""
+    """Return a checksum of records for recognising a replayed batch. It does not depend on order or partitioning."""
     hashes = np.fromiter(map(google_crc32c.value, payloads), np.uint64) + np.uint64(1)
     if txids is not None:
         hashes += np.array([txid or 0 for txid in txids], np.int64).view(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
@@ -90,7 +90,7 @@ class Identity:
 
 
 async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> str | None:
-    """Describe how a sink's last published batch differs from `batch`, or return None if `batch` is its replay."""
+    """Describe how a sink's last committed batch differs from `batch`, or return None if `batch` is a replay of it."""
     if marker.state is State.DONE:
         if others := sorted(set(batch.sums) - set(marker.streams)):
             return f"it had no rows for stream {others[0]}"
@@ -135,7 +135,8 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
 
 
 async def _published(namespace: Namespace, marker: Marker) -> tuple[list[str], Mapping[str, int]]:
-    """Read a sink's last published batch. Return its digests without and with transaction ids, and its row counts."""
+    """Read back a sink's last committed batch, to compare it with a possible replay. Return two hashes of its rows,
+    without and with their transaction ids, and its row count per stream."""
     counts: Counter[str] = Counter()
     plain: Counter[str] = Counter()
     stamped: Counter[str] = Counter()

@@ -100,7 +100,7 @@ class TaskResult:
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
-    """Return whether the sink has published this epoch or a later one, so that tasks need not write their rows."""
+    """Return whether the sink has already committed this batch or a later one, so that tasks can skip writing."""
     if marker is None or not batch.counted or marker.state is not State.DONE:
         return False
     if batch.reset and (batch.query is None or batch.query != marker.query):
@@ -141,7 +141,8 @@ def check_txids(stream: str, txids: Sequence[int | None], last: int, before: int
 
 
 class TaskWriter:
-    """Writes a task's rows to unpublished segments. Call `begin`, `add` for each batch, then `finish` or `abort`."""
+    """Writes a task's rows to new segments, which readers cannot see until the driver commits them. Call `begin`, then
+    `add` for each group of rows, then `finish` or `abort`."""
 
     def __init__(
         self,
@@ -154,7 +155,8 @@ class TaskWriter:
         beat_seconds: float = BEAT_SECONDS,
         partitions: Collection[str] = (),
     ) -> None:
-        """Create a writer for at most `max_ledgers` streams besides `partitions`, a growing set of topics' streams."""
+        """Create a writer for at most `max_ledgers` streams. The streams in `partitions` are Kafka topic partitions,
+        and do not count towards that limit. The caller may add to that collection later."""
         self._partitions = partitions
         self._namespace = namespace
         self._batch = batch
@@ -174,10 +176,8 @@ class TaskWriter:
         """Whether the batch is published already: its rows are not written then."""
 
     async def begin(self) -> None:
-        """Check if the batch is already published; if not, start the heartbeats that keep its segments from expiring.
-
-        The caller must end the task with `finish` or `abort`.
-        """
+        """Start the task: unless the batch is already committed, start the heartbeats that keep its segments from
+        expiring. The caller must end the task with `finish` or `abort`."""
         self.skips = is_published(await self._namespace.last_published(self._batch.sink), self._batch)
         if not self.skips:
             self._tasks.spawn(self._keep_alive(), name="heartbeat")
@@ -210,7 +210,7 @@ class TaskWriter:
         return replace(result, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
-        """Delete the task's unfinished segments. Finished ones are deleted with the batch's other unpublished ones."""
+        """Delete the segments that the task is still writing. Closed ones are cleaned up when the batch ends."""
         await self._tasks.close()
         for segment in self._open.values():
             await segment.abort()
@@ -233,7 +233,7 @@ class TaskWriter:
         self._rows += len(payloads)
 
     async def _last_txid(self, stream: str) -> int:
-        """Return the stream's highest transaction id, or 0 if it is missing or sealed."""
+        """Return a stream's highest transaction id, or 0 if the stream does not exist or is sealed."""
         if not await self._namespace.exists(stream):
             return 0
         last = (await self._namespace.context.logs.load(stream)).max_txid.value
@@ -256,10 +256,8 @@ class TaskWriter:
         return await self._staging.open_segment(stream, policy)
 
     async def _keep_alive(self) -> None:
-        """Send heartbeats that keep the batch's unpublished segments from expiring, until the task or the batch ends.
-
-        The staging run that groups those segments may not exist before the first write.
-        """
+        """Send heartbeats until the task or the batch ends, so that the batch's uncommitted segments do not expire. The
+        metadata node that receives them may not exist until some task first writes."""
         path = run_path(sink_path(self._namespace.path, self._batch.sink), self._batch.epoch, self._batch.run)
         while True:
             joined = self._staging

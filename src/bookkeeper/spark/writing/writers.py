@@ -97,7 +97,7 @@ def _task(
 
 
 def _origin(options: SinkOptions, context: TaskContext) -> MicroBatch | None:
-    """With `strictReplay=false`, return the micro-batch that runs this task. Its job group is the query's run id."""
+    """Identify the streaming micro-batch that this task belongs to, if any. Return None unless `strictReplay=false`."""
     keys = "sql.streaming.queryId", "streaming.sql.batchId", "spark.jobGroup.id"
     query, number, run = map(context.getLocalProperty, keys)
     return MicroBatch(query, number, run) if query and number and run and not options.strict_replay else None
@@ -130,7 +130,8 @@ def _results(messages: Sequence[WriterCommitMessage | None]) -> list[TaskResult 
 
 
 def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """On Spark's driver, warn of invalid event times and unintended Avro rows, and log an at-least-once row count."""
+    """Log a write's outcome on Spark's driver: warnings about invalid event times or unintended Avro encoding, and for
+    at-least-once delivery the number of rows appended."""
     _warn_of_avro(options, columns, results)
     invalid: Counter[str] = Counter()
     for result in filter(None, results):
@@ -148,7 +149,7 @@ def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskRe
 
 
 def _warn_of_avro(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """Warn if rows that look like Kafka's go to a topic as typed rows, without that having been asked for."""
+    """Warn if rows with a `value` column went to a topic as whole Avro rows, where Kafka's sink writes only `value`."""
     types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
     if "value" in types and (options.to_topics or any(each.topics for each in filter(None, results))):
         extra = ", ".join(name for name in types if name not in KAFKA_SINK_COLUMNS)
@@ -233,7 +234,7 @@ class RecordWriter(DataSourceArrowWriter):
 
 
 class QueryWriter(DataSourceStreamArrowWriter):
-    """The sink of a streaming query: each batch is published once."""
+    """The sink of a streaming query, which commits each micro-batch exactly once."""
 
     def __init__(self, options: SinkOptions, columns: Layout, overwrite: bool = False) -> None:
         self._options = options
@@ -255,7 +256,7 @@ class QueryWriter(DataSourceStreamArrowWriter):
         return _write(self._options, self._columns, batch, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
-        """Publish the segments of a micro-batch, unless it is a replay."""
+        """Make the segments that a micro-batch's tasks wrote visible to readers, unless the batch is a replay."""
         options, results = self._options, _results(messages)
         _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:

@@ -78,7 +78,7 @@ class Location:
 
     @property
     def host(self) -> str:
-        """The authority without credentials."""
+        """The authority part of the URI (a host or bucket name), without any S3 credentials."""
         return self.authority.rpartition("@")[2] if self.is_s3 else self.authority
 
     @property

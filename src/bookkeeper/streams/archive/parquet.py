@@ -97,7 +97,7 @@ def first_from(
 
 
 def entries(copy: Offloaded, start: DLSN, *, keyed: bool) -> Iterator[list[tuple[int, StoredRecords]]]:
-    """Yield an offloaded segment's entries from `start` on, unsplit and in non-empty lists. Raises `ArchiveError`."""
+    """Read an offloaded segment from `start` on, yielding lists of (entry id, records). Raises `ArchiveError`."""
     if start.segment > copy.segment.number:
         return
     chunk: list[tuple[int, StoredRecords]] = []
@@ -135,7 +135,7 @@ def _rows(copy: Offloaded, start: DLSN, keyed: bool) -> Iterator[_Row]:
 
 
 def _payloads(batch: pa.RecordBatch, keyed: bool) -> list[bytes]:
-    """Rebuild the appended bytes of each row. Keys in a file without a codec show that the stream was keyed."""
+    """Rebuild each record's original payload from the value, key, header and time columns of its Parquet row."""
     values = batch.column("payload")
     keys, headers, times = (batch.column(name) for name in ("key", "headers", "event_time"))
     if not keyed and not values.null_count and all(c.null_count == len(c) for c in (keys, headers, times)):

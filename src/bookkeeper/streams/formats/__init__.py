@@ -1,1 +1,1 @@
-"""The formats of streams: bytes from and to values, no I/O (spec streams §4, §5)."""
+"""Encoders and decoders for the records, entries and metadata of streams (spec streams §4, §5). No I/O."""

@@ -28,7 +28,7 @@ def wrap(values: npt.NDArray[Any], kind: pa.DataType | None = None, valid: Mask 
 
 
 def unwrap(array: pa.Array, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
-    """View the values of a fixed-width array. Those of nulls are arbitrary."""
+    """Return a fixed-width Arrow array as a NumPy array without copying. Null elements have arbitrary values."""
     return np.frombuffer(array.buffers()[1] or b"", dtype, array.offset + len(array))[array.offset :]
 
 

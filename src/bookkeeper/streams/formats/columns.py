@@ -114,7 +114,7 @@ def _without_sets(body: bytes) -> bytes:
 
 
 def split_keyed(payloads: pa.Array) -> KeyedColumns:
-    """Split keyed (kv1) payloads into value, key, header and time columns. Raises `CorruptEntryError`."""
+    """Split the payloads of a keyed stream into value, key, header and time columns. Raises `CorruptEntryError`."""
     with suppress(ValueError, IndexError):
         return _split_without_headers(payloads)
     records = list(map(KeyedRecord.decode, payloads.to_pylist()))
@@ -147,7 +147,7 @@ def _split_without_headers(payloads: pa.Array) -> KeyedColumns:
 
 
 def join_keyed(values: pa.Array, keys: pa.Array | None, times: pa.Array | None) -> pa.Array:
-    """Encode value, key and time columns as keyed (kv1) payloads without headers."""
+    """Encode value, key and time columns as the payloads of a keyed stream, without headers."""
     flags, parts = ~buffers.validity(values) * _NO_VALUE, []
     if times is not None:
         timed = buffers.validity(times)

@@ -50,7 +50,7 @@ class Codec(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeyedRecord:
-    """The fields of a kv1 record. Use `encode` to pass keyed records to `append_batch` or `append_many`."""
+    """A Kafka-style record with a key, headers and a timestamp. `encode` it for `append_batch` or `append_many`."""
 
     value: bytes | None
     """The value; None for a tombstone."""
@@ -67,7 +67,8 @@ class KeyedRecord:
 
     @classmethod
     def decode(cls, payload: bytes) -> KeyedRecord:
-        """Decode a payload. One without kv1 framing is all value. Raises `CorruptEntryError`."""
+        """Split a payload into value, key, headers and timestamp. A payload that is not in the keyed format becomes the
+        value unchanged. Raises `CorruptEntryError`."""
         if not payload.startswith(MAGIC):
             return cls(payload)
         try:
@@ -122,7 +123,7 @@ def is_tombstone(payload: bytes) -> bool:
 
 
 def _decode(payload: bytes) -> KeyedRecord:
-    """Parse a kv1 payload. Raises `ValueError` or `IndexError` if it is truncated or has unknown flags."""
+    """Parse a payload's key, headers, time and value. Raises `ValueError` or `IndexError` if it is malformed."""
     flags, at = payload[_HEAD - 1], _HEAD
     if flags & ~_KNOWN:
         raise ValueError(f"its flags are {flags}")

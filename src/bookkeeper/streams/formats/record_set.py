@@ -58,7 +58,7 @@ def decode_set(payload: bytes) -> list[bytes]:
 
 
 def _decode_uniform(data: bytes) -> list[bytes] | None:
-    """Decode all payloads in one pass if they have the same size, else return None. See `records` for the proof."""
+    """Decode a record set by a fast path for payloads of equal size. Return None if their sizes differ."""
     if len(data) < LENGTH_SIZE:
         return None
     (length,) = _LENGTH.unpack_from(data)

@@ -134,7 +134,7 @@ def _decode_each(body: bytes) -> StoredRecords:
 
 
 def _layout(length: int, count: int) -> Struct:
-    """The layout of `count` records with payloads of `length` bytes. One flat result avoids a tuple per record."""
+    """Return a `Struct` that unpacks `count` records with payloads of `length` bytes into one flat tuple."""
     return Struct(">" + f"{HEADER.format[1:]}{length}s" * count)
 
 

@@ -148,17 +148,17 @@ class SegmentMetadata:
 
     @property
     def tag(self) -> int | None:
-        """The ledger id that distinguishes this segment's positions if its number may be reused, else None."""
+        """The ledger id that this segment's positions carry if an earlier segment may have had its number, or None."""
         return self.ledger_id if self.status & TAGGED else None
 
     @property
     def time_confirmed(self) -> bool:
-        """Whether the bookies agreed with the clock that gave `completed_ms`."""
+        """Whether the segment's completion time is trusted because the writer's clock agreed with the bookies'."""
         return bool(self.status & TIME_CONFIRMED)
 
     @property
     def position_type(self) -> type[DLSN]:
-        """The `DLSN` class for this segment's positions, which carries the segment's tag."""
+        """The `DLSN` class for positions in this segment. It adds the ledger id if needed to detect stale ones."""
         return position_type(self.ledger_id if self.status & TAGGED else UNTAGGED)
 
     @property
@@ -212,7 +212,7 @@ class SegmentMetadata:
         )
 
     def truncate(self, before: DLSN | None) -> Self:
-        """Return a copy that is marked as truncated before a position, or with None entirely."""
+        """Return a copy of the metadata that marks the records before a position as truncated, or all if it is None."""
         if before is None:
             return replace(self, status=self.status & ~3 | Truncation.TRUNCATED)
         status = self.status & ~3 | Truncation.PARTLY

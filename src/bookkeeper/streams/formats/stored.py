@@ -82,7 +82,7 @@ class StoredRecords(Sequence[StoredRecord]):
         )
 
     def after(self, first: StoredRecord) -> StoredRecords:
-        """Return a copy of an entry's user records with `first`, its leading control record, prepended in slot 0."""
+        """Return a copy of these user records with the control record `first` inserted before them."""
         assert self.flags is None
         return StoredRecords(
             range(len(self) + 1),

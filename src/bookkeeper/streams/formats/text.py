@@ -91,7 +91,8 @@ def is_utf8(data: bytes) -> bool:
 
 
 def peek(chunks: Iterable[bytes], size: int, *, or_line: bool = False) -> tuple[bytes, Iterator[bytes]]:
-    """Return at least `size` leading bytes if there are that many, and the whole input."""
+    """Look at the start of the input without consuming it. Return its first `size` or more bytes, if it has that many,
+    and an iterator over the whole input."""
     rest, head = iter(chunks), b""
     for chunk in rest:
         head += chunk
@@ -101,7 +102,7 @@ def peek(chunks: Iterable[bytes], size: int, *, or_line: bool = False) -> tuple[
 
 
 def take(items: Iterator[T], count: int, size: int, size_of: Callable[[T], int]) -> list[T]:
-    """Return the next items, until they reach the count or the total size."""
+    """Take items from an iterator until there are `count` of them or their total size reaches `size`."""
     taken = []
     for item in islice(items, count):
         taken.append(item)
@@ -111,9 +112,10 @@ def take(items: Iterator[T], count: int, size: int, size_of: Callable[[T], int])
 
 
 def decoded(chunks: Iterable[bytes], encoding: str | None = None, *, verify: bool = False) -> Iterator[bytes]:
-    """Yield the text as UTF-8 without a BOM. Input with no named or detected encoding is not validated.
+    """Decompress a text file's chunks if necessary, and yield them as UTF-8 without a BOM. Raises `InputError`.
 
-    Raises `InputError`; with `verify`, also after the last chunk if the text is evidently in another encoding.
+    If no encoding is given or detected, the bytes are not validated. `verify` also raises, after the last chunk, if the
+    text is evidently not in the given encoding.
     """
     head, chunks = peek(chunks, 265, or_line=True)
     if compression := compression_of(head):
@@ -188,7 +190,7 @@ def _encoding_of(head: bytes, encoding: str | None) -> str | None:
 
 
 def _verified(chunks: Iterable[bytes], head: bytes, encoding: str) -> Iterator[bytes]:
-    """Pass the chunks through, then raise `InputError` if they are evidently UTF-8 or UTF-16, not `encoding`."""
+    """Yield a file's chunks, then raise `InputError` if the text looks like UTF-8 or UTF-16 instead of `encoding`."""
     # Legacy text is hardly ever valid UTF-8 unless it is ASCII, and the line ends of UTF-16 and UTF-32 have NULs.
     wide, decoder = encoding.startswith(("utf-16", "utf-32")), codecs.getincrementaldecoder("utf-8")()
     valid, differs = True, False

@@ -100,7 +100,7 @@ class LedgerAllocator(Generic[L]):
         return self._left is not None
 
     def protect(self, ledger_ids: Iterable[int]) -> None:
-        """Never delete these ledgers as unused. Restored metadata can name a segment's ledger as merely allocated."""
+        """Keep the allocator from deleting these segment ledgers, which restored metadata may still list as unused."""
         if self._left is not None and self._left in ledger_ids:
             self._left = None
 
@@ -130,7 +130,8 @@ class LedgerAllocator(Generic[L]):
         return ledger
 
     async def _announce(self, ledger: L) -> None:
-        """Store the allocated ledger's id. A refusal deletes the ledger; if in doubt, the next owner does."""
+        """Store a new ledger's id in the stream's `allocation` node. If another writer has taken over, delete the
+        ledger and raise `NotOwnerError`. If the write's outcome is unknown, leave the ledger to the next writer."""
         try:
             self._version = await self._tree.write(
                 self._path, encode_number(self._ledgers.id_of(ledger)), self._version
@@ -163,7 +164,7 @@ class LedgerAllocator(Generic[L]):
         self._ready = None
 
     def refused(self, error: BaseException) -> None:
-        """Record that a segment failed to start. Its ledger is reused unless a segment or another owner may have it."""
+        """Record that a segment failed to start. Keep its ledger for a retry only if it is certainly still unused."""
         unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
         if unknown or isinstance(error, NotOwnerError):
             self._step(Event.LOST)

@@ -36,11 +36,11 @@ class LogHead:
         return self._max_txid.value
 
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
-        """Create the metadata record of an in-progress segment.
+        """Create the metadata node of an in-progress segment.
 
-        `handover` removes its ledger from `allocation` in the same transaction, or the next owner would delete it.
-
-        Raises `NotOwnerError`, and `StreamStateError` for a number that does not follow.
+        The operations in `handover` commit in the same transaction. They remove the ledger's id from the stream's
+        `allocation` node, so that the next writer does not delete the ledger as unused. Raises `NotOwnerError`, and
+        `StreamStateError` if the segment number is out of sequence.
         """
         if number not in (self.max_segment, self.max_segment + 1) or number < 1:
             raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")

@@ -51,7 +51,7 @@ class LogLock:
     """One client's handle on a stream's write lock or read lock."""
 
     def __init__(self, tree: RecordTree, runtime: Runtime, directory: str, client: str) -> None:
-        """`directory` is the parent of the lock's members; `client` is the owner name that others see."""
+        """Prepare a lock whose contenders create nodes under `directory`. `client` is the owner name others see."""
         self._tree = tree
         self._directory = directory
         self._client = client
@@ -163,7 +163,8 @@ class LogLock:
             raise
 
     async def _enter(self) -> Member:
-        """Create this client's lock node. A cancelled request is undone here, as the store's clean-up takes seconds."""
+        """Create this client's ephemeral lock node. If the call is cancelled, delete the node in the background,
+        because the metadata store's own clean-up takes seconds."""
         request = self._tree.enter(self._directory, partial(member_prefix, self._client), self._client.encode())
         entering = self._runtime.spawn(request, name="stream-lock:enter")
 
@@ -269,7 +270,8 @@ class LogLock:
                 self.on_change()
 
     async def _validate(self, member: Member, pauses: Pauses) -> None:
-        """Retry the `validate` callback until it passes or the lock is lost. A permanent error releases the lock."""
+        """Check with the `validate` callback that a lock reacquired after a lost session is still safe to use.
+        Transient errors are retried while the lock is held, and any other error releases it."""
         try:
             while self.validate is not None and not member.lost.is_set():
                 try:

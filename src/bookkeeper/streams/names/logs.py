@@ -155,9 +155,9 @@ class Logs:
                     yield below
 
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
-        """Names directly below `prefix` that have further names below them. `streams`: the result of `names`.
+        """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
 
-        Each check costs a listing, so only the first `PARENTS_CHECKED` streams and other names are examined.
+        `streams` lists the streams at that level. At most `PARENTS_CHECKED` of them, and of other names, are examined.
         """
         start = f"{stream_name(prefix)}/" if prefix else ""
         listing = await self._tree.children(f"{self._namespace}/{start}".removesuffix("/"))
@@ -179,12 +179,11 @@ class Logs:
         before: Callable[[int], Awaitable[object]] | None = None,
         also: Sequence[Operation] = (),
     ) -> None:
-        """Remove a stream whose lock is held by `lock`, and its ledgers. Raises `StreamNotFoundError`, `LockError`.
+        """Delete a stream and its ledgers while holding its write lock. Raises `StreamNotFoundError`, `LockError`.
 
-        `ledger_of` reads a segment's ledger from its record. A ledger goes before the record that names it, so that a
-        failure leaves none behind that nothing points to; what is left is deleted by calling again. `before` gets the
-        stream's identity once the stream is known to be unused, and `also` is committed with the last step. A stream in
-        use stays intact.
+        Each ledger is deleted before its segment's metadata, so a failed call leaks no ledger and can be repeated. A
+        stream that another client is using stays intact. The callback `before` receives the stream's unique id before
+        anything is deleted. The operations in `also` commit in the final transaction.
         """
         records = await self.load(name)
         paths = records.paths
@@ -220,9 +219,9 @@ class Logs:
             return
 
     async def rename(self, old: str, new: str, lock: Member, also: Sequence[Operation] = ()) -> None:
-        """Rename a stream whose lock is held by `lock`, keeping its subscribers.
+        """Rename a stream while holding its write lock, and commit the operations `also` in the final transaction.
 
-        `also` is committed with the last step. Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`.
+        The stream keeps its subscribers. Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`.
         """
         source, target = self.paths(old), self.paths(new)
         intent = RENAMING + f"{source.name} {target.name}".encode()
@@ -285,7 +284,7 @@ class Logs:
         await self._tree.commit([*last, *also])
 
     async def _unused(self, paths: LogPaths, lock: Member) -> list[tuple[str, Node]]:
-        """Return a stream's metadata nodes. Raises `LockError` unless `lock` is held and is the only lock in it."""
+        """Return a stream's metadata nodes. Raises `LockError` if another client uses it or the write lock was lost."""
         records = await self._below(paths)
         if not records:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
@@ -296,7 +295,7 @@ class Logs:
         return records
 
     async def _removal(self, paths: LogPaths, lock: Member) -> list[Operation]:
-        """Return operations that delete a stream's metadata. Raises `LockError` if it has lock nodes besides `lock`."""
+        """Return the operations that delete a stream's metadata. Raises `LockError` if another client is using it."""
         records = await self._unused(paths, lock)
         removal: list[Operation] = [Delete(path, node.version) for path, node in reversed(records)]
         return [*removal, await self._end_of_truncation(paths, records)]
@@ -328,13 +327,14 @@ class Logs:
 
 
 def _oldest_first(paths: LogPaths, records: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """Return the segments' metadata nodes in the order of removal, so that an active reader finds no early end."""
+    """Return the segments' metadata nodes in deletion order: oldest first, and in-progress segments last. This keeps an
+    active reader from mistaking a partly deleted stream for one that ends earlier."""
     segments = [each for each in records if each[0].startswith(f"{paths.segments}/")]
     return sorted(segments, key=lambda each: each[0].startswith(paths.segment(INPROGRESS)))
 
 
 def _moves(source: LogPaths, target: LogPaths, records: Sequence[tuple[str, Node]]) -> list[Operation]:
-    """Return operations that move metadata nodes, parents first, to another stream. Ephemeral ones are only deleted."""
+    """Return the operations that move a renamed stream's metadata nodes to its new path, dropping ephemeral nodes."""
     return [
         *(
             Create(target.root + path.removeprefix(source.root), node.data)

@@ -37,7 +37,7 @@ FORMAT = 1
 
 
 class Bound(NamedTuple):
-    """An encoded binding and the path at which it is stored."""
+    """The encoded address of a namespace's BookKeeper cluster, and the metadata path at which it was found."""
 
     path: str
     """The namespace or one of its ancestors."""
@@ -45,7 +45,8 @@ class Bound(NamedTuple):
 
 
 async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = False) -> None:
-    """Create a namespace and its ancestors. Raises `NamespaceExistsError` for another cluster, unless `replace`."""
+    """Create a namespace by storing the address of its BookKeeper cluster at `path`. Raises `NamespaceExistsError` if a
+    different address is stored there, unless `replace` is set."""
     while True:
         await tree.make(path)
         node = await tree.get(path, fresh=True)
@@ -61,7 +62,7 @@ async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = F
 
 
 async def resolve(tree: RecordTree, path: str) -> Bound:
-    """Return the own or inherited record that names a namespace's cluster. Raises `NamespaceNotBoundError`."""
+    """Return the cluster address stored for a namespace or its nearest ancestor. Raises `NamespaceNotBoundError`."""
     at = path
     while at != "/":
         node = await tree.get(at, fresh=at == path)
@@ -121,7 +122,8 @@ class NamespaceSettings:
         expected: Version | None = None,
         guard: Sequence[Operation] = (),
     ) -> Version:
-        """Store settings; with `expected` only at this version and if `guard` holds. Raises `StreamConflictError`."""
+        """Store the settings of the namespace or a stream, and return their new version. If an `expected` version is
+        given, raise `StreamConflictError` unless it matches and the checks in `guard` pass."""
         path = self._path(stream)
         data = json.dumps({"v": FORMAT, **settings}, sort_keys=True, separators=(",", ":")).encode()
         while True:

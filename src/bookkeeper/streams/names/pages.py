@@ -29,7 +29,8 @@ def is_page(name: str) -> bool:
 
 
 def page_numbers(name: str) -> range:
-    """Return the segment numbers in the name or path of a multi-segment metadata node. Raises `StreamMetadataError`."""
+    """Parse the range of segment numbers from the name of a page, a metadata node that holds several segments. Raises
+    `StreamMetadataError`."""
     match = _NAME.search(name)
     if match is None or match[1] > match[2]:
         raise StreamMetadataError(f"{name} is not a valid name for a segment page")

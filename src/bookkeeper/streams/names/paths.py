@@ -67,7 +67,7 @@ class LogPaths:
 
     @property
     def top(self) -> str:
-        """The node named after the stream. Streams with longer names may be below it too."""
+        """The path `<namespace>/<stream name>`. Nested streams, such as `orders/eu` in `orders`, are below it too."""
         return f"{self.namespace}/{self.name}"
 
     @property
@@ -129,11 +129,11 @@ class LogPaths:
         return f"{self.subscriber(name)}/readLock"
 
     def truncation(self, life: int) -> str:
-        """Return the path that stores how far the stream is truncated. `life` is an id that changes on re-creation."""
+        """Return the path of the node that stores how far the stream is truncated. `life` is the stream's unique id."""
         return f"{self.namespace}/.retention/{quote(self.name, safe='')}.{life}"
 
     def offload(self, life: int) -> str:
-        """Return the directory that lists the offloaded segments. `life` is an id that a recreated stream changes."""
+        """Return the path of the index of the stream's offloaded segments. `life` is the stream's unique id."""
         return f"{self.namespace}/.offload/{quote(self.name, safe='')}.{life}"
 
     def segment(self, name: str) -> str:

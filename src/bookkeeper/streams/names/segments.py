@@ -46,7 +46,8 @@ def segment_limit() -> int:
 
 
 def paging_threshold(tree: RecordTree) -> int:
-    """Return the segment count beyond which old segments share metadata nodes: about what Java's client can list."""
+    """Return the segment count above which old segments' metadata is merged into fewer nodes. It is about the most that
+    Java's client can list."""
     return max(ZOOKEEPER_SEGMENTS, (tree.limits.bytes or 0) // LISTED_BYTES)
 
 
@@ -108,8 +109,8 @@ class SegmentList(Generic[S]):
     ) -> list[S]:
         """Return the current segments in order. Raises `StreamNotFoundError`; `StreamStateError` for a gap.
 
-        - `interest`: selects metadata nodes by name. The result may have gaps, and is not cached.
-        - `focus`: the result may be a `Window`: only the segments near this one.
+        - `interest`: chooses the metadata nodes to read, by name. The result may then have gaps, and is not cached.
+        - `focus`: selects one segment. A long list may then be cut down to the segments near it.
         """
         for _ in range(LISTINGS):
             listing = await self._tree.children(self._paths.segments, fresh=True)

@@ -29,7 +29,7 @@ _LENGTHS = {len(completed_name(1)), len(page_name(1, 1))}
 
 @dataclass(frozen=True, slots=True)
 class Focus:
-    """Selects the segment around which to read part of a long segment list. Beyond the end, it is the newest."""
+    """Selects the segment that a caller needs, by default the newest, so that a long list is read only around it."""
 
     number: int = 2**63
     is_before: Callable[[Any], bool] | None = None
@@ -60,7 +60,8 @@ def numbers_of(name: str) -> range:
 
 
 def by_number(names: Sequence[str]) -> list[str] | None:
-    """Order sorted segment node names by number; None if they are few, or do not show a sequence without gaps."""
+    """Reorder alphabetically sorted segment node names by segment number, so that the list can be read in part. Return
+    None if it should be read whole: it is short, or its names do not show consecutive numbers."""
     in_progress = bisect_left(names, COMPLETED)
     completed = names[in_progress:]
     if len(completed) <= SHORT or in_progress >= MARGIN or not _LENGTHS.issuperset(map(len, completed)):
@@ -78,6 +79,6 @@ def index_of(ordered: Sequence[str], number: int) -> int:
 
 
 def around(ordered: Sequence[str], index: int, ahead: int) -> slice:
-    """Return the slice of the segment list to read around `index`. It has all open segments or none of them."""
+    """Return the slice of the segment list to read around `index`. It never separates the in-progress segments."""
     start, stop = max(min(index, len(ordered) - 1) - MARGIN, 0), index + 1 + MARGIN + ahead
     return slice(start, stop if stop < len(ordered) - MARGIN else len(ordered))

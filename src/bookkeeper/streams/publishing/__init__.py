@@ -1,1 +1,1 @@
-"""Ledgers written elsewhere become segments of streams, exactly once (spec streams §15.7)."""
+"""Publishing: appends separately written ledgers to streams as segments, exactly once (spec streams §15.7)."""

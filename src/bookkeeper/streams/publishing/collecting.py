@@ -65,7 +65,7 @@ class Collector:
         return Collected(self._finished, self._given_up, self._ledgers)
 
     async def collect_sink(self, sink: str, now_ms: int) -> None:
-        """Clean up one sink's staging runs. Rereads its latest publish after each run, to see if that run is in it."""
+        """Delete the unused ledgers and the metadata left by one sink's finished or abandoned writes (staging runs)."""
         path = f"{sink_path(self._namespace, sink)}/{STAGING}"
         listing = await self._tree.children(path, fresh=True)
         for name in () if listing is None else listing.names:
@@ -91,13 +91,14 @@ class Collector:
         raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
     async def _clean_unless_publishing(self, run: Run, marker: Marker | None) -> None:
-        """Delete an ended staging run unless it is still being published. Read `marker` after the run."""
+        """Delete the leftovers of an ended staging run, unless its ledgers are still being appended to streams.
+        `marker`, the record of the sink's latest commit, must have been read after the run's metadata."""
         if marker is not None and marker.state is State.PUBLISHING and run.name in (marker.run, marker.staged):
             return  # its ledgers are still becoming segments
         await self._clean(run.path)
 
     async def _give_up(self, run: Run, marker: Marker | None, now_ms: int) -> bool:
-        """Abandon an open staging run if its epoch is published or it has timed out; return whether this call did."""
+        """Abandon a staging run if its batch is already committed or its heartbeat expired. Return True if it did."""
         same = marker is not None and run.query == marker.query
         late = same and marker is not None and run.epoch <= marker.epoch
         return (late or now_ms - run.time > self._lost_after_ms) and await self._sweep(run)

@@ -27,7 +27,8 @@ Drafts = Mapping[str, Sequence["SegmentDraft"]]
 
 @dataclass(frozen=True, slots=True)
 class SegmentDraft:
-    """A closed ledger of stream records (version 5), ready to be published. Raises `IncorrectParameterError`."""
+    """Describes a closed ledger of records that `Namespace.publish_segments` can append to a stream as a segment. Its
+    entries have the format of segment version 5. Invalid fields raise `IncorrectParameterError`."""
 
     ledger_id: int
     """The id of the closed ledger."""
@@ -112,7 +113,8 @@ def place(
 
 
 def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple[int, int]:
-    """Return an unpublished segment's first and last transaction id, given the stream's highest id `floor`."""
+    """Choose the first and last transaction id for a ledger that is being appended to a stream as a segment. Neither is
+    below `floor`, the stream's highest id so far."""
     if draft.first_txid is None or draft.last_txid is None:
         stamp = max(floor, now_ms)
         return stamp, stamp

@@ -22,7 +22,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class PublishKey:
-    """The idempotency key of a publish. Raises `IncorrectParameterError`."""
+    """Identifies a sink's batch, so that `publish_segments` appends it only once. Raises `IncorrectParameterError`."""
 
     sink: str
     """An application-chosen name for one sequence of epochs."""
@@ -46,7 +46,7 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """The record of a sink's latest publish."""
+    """The stored record of the latest batch that a sink committed, by which a repeated commit is detected."""
 
     epoch: int
     run: str
@@ -74,10 +74,10 @@ class Decision(StrEnum):
 
 
 def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
-    """Decide whether to publish a sink's batch. Raises `EpochConflictError` if that would lose or repeat records.
+    """Decide whether to append a sink's batch, skip it as a duplicate, or first finish an interrupted commit.
 
-    - `reset`: another query takes the sink over, and its epochs start again. Without a query, anything but a repeat of
-      the last publish is published.
+    Raises `EpochConflictError` if the batch conflicts with the sink's last commit, `marker`. `reset` lets another query
+    take over the sink and restart its batch numbers. If neither names a query, it allows any batch but a duplicate.
     """
     if marker is None:
         return Decision.PUBLISH

@@ -62,7 +62,7 @@ REFUSALS = (RecordRefused, NotOwnerError, LockError, StreamStateError)
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The result of a publish."""
+    """The result of `Namespace.publish_segments`: the segments added to each stream, and whether it was a repeat."""
 
     already: bool
     """Whether it had been published before, so that nothing changed."""
@@ -87,7 +87,7 @@ class _Attempt:
 
 @dataclass(frozen=True, slots=True)
 class _Intent:
-    """A committed publish whose parts are not all published yet."""
+    """The progress of a committed `publish_segments` call that adds its segments in several metadata transactions."""
 
     sink: str
     path: str
@@ -97,7 +97,7 @@ class _Intent:
 
     @property
     def parts(self) -> str:
-        """The metadata path below which the publish's segments are stored, in parts of one transaction each."""
+        """The metadata path that lists the segments to append, with one child node per transaction."""
         return run_path(self.path, self.marker.epoch, self.marker.run)
 
 
@@ -242,7 +242,8 @@ class Publisher:
     async def _attach(
         self, drafts: Drafts, locks: Locks, now_ms: int, *, decided: bool, keyed: bool = False
     ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
-        """Return operations that add ledgers as segments (None if already done), and each stream's segment range."""
+        """Return the metadata operations that append closed ledgers to streams as segments, and each stream's first and
+        last new segment number. The operations are None if the ledgers were already appended."""
         operations: list[Operation] = []
         placed: dict[str, tuple[int, int]] = {}
         before: dict[str, tuple[int, int]] = {}
@@ -290,7 +291,8 @@ class Publisher:
     # --- publishing in parts ---
 
     async def _intend(self, order: _Attempt, marker: Marker, run: Run | None) -> None:
-        """Store a large publish in transaction-sized parts and commit to it. Raises `RecordRefused` on a conflict."""
+        """Store and commit a plan for appending more segments than fit in one metadata transaction, so that any client
+        can finish the work. Raises `RecordRefused` on a conflict."""
         assert order.key is not None
         assert order.version is not None
         sink = sink_path(self._namespace, order.key.sink)
@@ -322,11 +324,10 @@ class Publisher:
         return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
     async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
-        """Finish a sink's committed publish that takes several transactions; return whether there was one.
+        """Append the remaining segments of a sink's multi-transaction commit, and return whether any remained.
 
-        - `locks`: those of the streams, if the caller has them.
-
-        Raises `NotOwnerError` if one of the streams is written for longer than `lock_timeout` seconds.
+        `locks` are the target streams' write locks, if the caller holds them. Raises `NotOwnerError` if another writer
+        holds one for longer than `lock_timeout` seconds.
         """
         worked, refusals = False, 0
         while refusals < MAX_ATTEMPTS:
@@ -350,7 +351,8 @@ class Publisher:
         raise StreamConflictError(f"sink {sink}: too many concurrent changes, or a part of its publish is missing")
 
     async def _part(self, run: str, number: int) -> dict[str, list[SegmentDraft]] | None:
-        """Read the segments in one part of a large publish; None if another client has finished and deleted it."""
+        """Return, by stream, the ledgers to append in one step of a multi-transaction commit. Return None if another
+        client has finished the commit and deleted its plan."""
         path = part_path(run, number)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -364,7 +366,8 @@ class Publisher:
         return drafts
 
     async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Locks) -> bool:
-        """Commit one part of a large publish; False if another client has. Raises `RecordRefused` on a conflict."""
+        """Append the next group of segments of a multi-transaction commit. Return False if another client has already
+        appended them. Raises `RecordRefused` on a conflict."""
         operations, streams = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
         if operations is None:
             return False

@@ -29,7 +29,8 @@ from .staging import add_token, beat, open_run, token_path
 
 
 class Staging:
-    """A run: ledgers to be published together. Returned by `Namespace.stage` and `Namespace.join_staging`."""
+    """A staging run: a set of ledgers that are written outside any stream, then appended together as segments by
+    `Namespace.publish_segments`. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
     def __init__(
         self, tree: RecordTree, runtime: Runtime, path: str, ledgers: Callable[[str], Awaitable[StreamLedgers]]
@@ -156,9 +157,9 @@ class StagedSegment:
         await self._send(entries)
 
     async def append_bodies(self, bodies: Iterable[tuple[bytes | memoryview, int]]) -> None:
-        """Add already encoded entries as (body, record count) pairs.
+        """Write already encoded entries, given as (body, record count) pairs. Raises `TransmitError`.
 
-        Their positions continue from `records`, and they have no transaction ids. Raises `TransmitError`.
+        Their records must be numbered consecutively after those already added, and must have no transaction ids.
         """
         self._check()
         if self._first_txid is not None:
@@ -236,6 +237,6 @@ class StagedSegment:
 
 
 def _retrieve(future: asyncio.Future[int]) -> None:
-    """Mark an entry's failure as handled. `finish` reports it, because the last entry fails too."""
+    """Keep asyncio from logging a failed entry write as unhandled. `StagedSegment.finish` reports the failure."""
     if not future.cancelled():
         future.exception()

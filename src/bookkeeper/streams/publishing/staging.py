@@ -44,7 +44,7 @@ class RunState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A snapshot of a staging run's record."""
+    """The stored state of a staging run: a set of ledgers written to be appended to streams together."""
 
     path: str
     state: RunState

@@ -23,7 +23,7 @@ PREFETCH_BATCHES = 32
 
 
 class Pause(Enum):
-    """A marker that a scan yields to end a round of prefetching."""
+    """A signal, yielded between record batches, that tells a reader's prefetch task to pause."""
 
     SEGMENT_END = "segment end"
     """Resumed when more records are wanted."""
@@ -81,7 +81,7 @@ class Cursor:
             self.epoch += 1
 
     def resolved(self, start: StartAt, position: DLSN, min_txid: int) -> None:
-        """Replace a start such as a time with the position that it resolved to, unless the reader has moved."""
+        """Replace a symbolic start, such as a time or `LATEST`, with its position, unless the reader has moved."""
         with self._lock:
             if self.position == start:
                 self.at, self.min_txid = position, min_txid
@@ -98,7 +98,8 @@ class Cursor:
         return batch
 
     def records(self) -> Iterator[Record]:
-        """Return the shared iterator over the next entry's records. The caller sets `at` to each record it takes."""
+        """Return an iterator over the unread records of the oldest buffered entry. All callers share it, and must
+        advance the reader's position by assigning each record that they take to `self.at`."""
         if not length_hint(self._records) and self._batches:
             self._current = self._pop()
             self._records = iter(list(self._current.records()))
@@ -138,7 +139,8 @@ class Prefetcher:
     """Fetches records ahead of a reader on demand, in a task that survives cancelled and timed-out reads."""
 
     def __init__(self, cursor: Cursor, scan: Callable[[int, Callable[[], None]], Batches]) -> None:
-        """`scan` yields the batches. It gets the cursor's reset count, and a function to call before each wait."""
+        """Prepare to fill `cursor` with the record batches that the generator function `scan` yields. `scan` receives
+        the number of times the cursor was reset, and a callback to call before it waits for new records."""
         self.epoch = cursor.epoch
         self.ended = False
         self.error: Exception | None = None
@@ -157,7 +159,8 @@ class Prefetcher:
         self._changed.set()
 
     async def more(self) -> None:
-        """Start prefetching if idle, and wait for progress. While `exhausted`, take all fetched records first."""
+        """Start the prefetch task if it is idle, and wait until it makes progress. If `self.exhausted` is set, the
+        caller must consume all buffered records before calling this."""
         if self._task is None or self._task.done():
             self._task = asyncio.ensure_future(self._fill())
         self._changed.clear()

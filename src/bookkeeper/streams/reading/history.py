@@ -87,13 +87,14 @@ class History:
         return await self.sufficient(await self.store.listed(Focus(position.segment, ahead=ahead)), position)
 
     async def search(self, is_before: Callable[[SegmentMetadata], bool]) -> Sequence[SegmentMetadata]:
-        """Return segments that include the first for which `is_before` is false and its predecessor, if they exist."""
+        """Search for the first segment for which the predicate `is_before` is false. Return all or part of the segment
+        list, including that segment and its predecessor if they exist."""
         live = await self.store.listed(Focus(is_before=is_before))
         found = next((segment for segment in live if not is_before(segment)), None)
         return await self.sufficient(live, after(live) if found is None else DLSN(found.number, 0, 0))
 
     async def sufficient(self, live: Sequence[SegmentMetadata], position: DLSN) -> Sequence[SegmentMetadata]:
-        """Return a partial segment list if it suffices to resume at a position; otherwise the whole list."""
+        """Return the segments needed to read from a position: the list `live` if it suffices, else the full list."""
         if not isinstance(live, Window):
             return await self.with_offloaded(live)
         self.is_long = self._had_completed = True
@@ -178,7 +179,7 @@ class History:
                 yield entry
 
     async def seek_archived(self, segment: SegmentMetadata, number: int, error: BKError) -> Entries:
-        """Read an offloaded segment from shortly before its record with this number, counted from 1."""
+        """Return an iterator over an offloaded segment's entries, from at or shortly before its `number`-th record."""
         low, high = segment.first.entry, segment.last_entry + 1
         while high - low > ARCHIVE_SEEK_ENTRIES and number > 1:
             middle = (low + high) // 2
@@ -279,7 +280,7 @@ class History:
             return await find_txid(*await self._copy(segment, error), txid) or segment.end
 
     async def find_record(self, segment: SegmentMetadata, number: int) -> DLSN:
-        """Return the position of a segment's record with this number, counted from 1, else its end."""
+        """Return the position of a segment's `number`-th record (from 1), or the segment's end if it has fewer."""
         if segment.survivors is not None:
             return await self._compacted(segment, lambda each: each.find_record(number))
         try:
@@ -302,9 +303,9 @@ class History:
 
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a partial segment list has a position's segment and the one before, and shows it valid and retained.
+    """Return whether part of a segment list is enough to resume reading at a position, without loading the rest.
 
-    A partial list at the start of the stream may have truncated segments, if it also has the first retained one.
+    It must include the position's segment and its predecessor, and show the position to be valid and not truncated.
     """
     newest = window[-1:] if window.at_start else window
     return (

@@ -34,7 +34,7 @@ class ReaderLocks:
             return
 
     def validate_with(self, validate: Callable[[], Awaitable[None]]) -> None:
-        """Set the check that must pass before a lock is acquired again after a lost session."""
+        """Set a callback that must succeed before a lock that was reacquired after a lost session counts as held."""
         for lock in self._locks:
             lock.validate = validate
 

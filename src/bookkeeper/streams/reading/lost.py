@@ -53,7 +53,8 @@ class LostRecords:
 
 
 def lost_ledger(segment: SegmentMetadata, start: DLSN, before: int | None) -> LostRecords:
-    """Describe the rest of a segment whose ledger does not exist. `before`: its records before `start`, if known."""
+    """Describe the records lost from `start` to the end of a segment whose ledger does not exist. `before` is the
+    number of the segment's records that precede `start`, if known."""
     through = segment.records if segment.completed else None
     return _lost(segment, start, DLSN(segment.number + 1, 0, 0), before, through, "the ledger does not exist")
 

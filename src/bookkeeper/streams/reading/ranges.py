@@ -95,7 +95,8 @@ class Layout:
         return self.extents[index] if index < len(self.extents) and self.segments[index].number == number else None
 
     def position(self, number: int, entry: int, slot: int = 0) -> DLSN:
-        """Return a position, tagged with the ledger of the preceding entry if that is known."""
+        """Build a position for a checkpoint. It carries the preceding entry's ledger id, if known, so that a later
+        metadata restore or re-creation of the stream can be detected."""
         own, previous = self.at(number), self.at(number - 1)
         holder = own if entry else previous
         if slot and not (own and holder):  # in the stream's first entry, only its own ledger identifies a position
@@ -112,7 +113,7 @@ class Layout:
 
     @property
     def latest(self) -> DLSN:
-        """The end of the stream, beyond any gap that retention has left between offloaded segments and ledgers."""
+        """The position after the stream's last readable record, even if retention has left gaps before it."""
         end = self.end(self.earliest)
         while (following := self.resume(end)[0]) > end:
             end = self.end(following)
@@ -128,7 +129,7 @@ class Layout:
         return start if reached == start else self.position(*reached)
 
     def after_entries(self, ranges: Sequence[SegmentRange], count: int) -> DLSN:
-        """Return the position after the first `count` entries of the ranges, which must contain that many."""
+        """Return the position reached by reading `count` entries from `ranges`, which must have at least that many."""
         for each in ranges:
             if count <= each.entries:
                 break
@@ -147,7 +148,8 @@ class Layout:
         return found
 
     def anchored(self, position: DLSN) -> DLSN:
-        """Move a position in a segment's first entry to slot 0, to check its ledger id against the segment before."""
+        """Return the position to use when checking a checkpoint for staleness. A position in a segment's first entry
+        carries the previous segment's ledger id, so it is moved back to the boundary between the two."""
         if position.entry or position.segment == 1 or self.at(position.segment) is None:
             return position
         return position._replace(slot=0)
@@ -175,6 +177,7 @@ class Layout:
 
 
 def _before_entry(extent: Extent, entry: int) -> DLSN:
-    """Return an entry's position. A finished segment ends at the start of the next, so that it can be purged."""
+    """Return the position just before an entry. The end of a finished segment is expressed as the start of the
+    following one, so that the position stays valid after retention deletes the finished segment."""
     number = extent.segment.number
     return DLSN(number + 1, 0, 0) if extent.final and entry == extent.entries else DLSN(number, entry, 0)

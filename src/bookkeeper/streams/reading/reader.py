@@ -126,9 +126,9 @@ class StreamReader:
 
     @property
     def position(self) -> DLSN | Any:
-        """The `Position` where reading continues.
+        """The `Position` where reading continues. To seek, assign any value that `open_reader` accepts as `start`.
 
-        Assign any start of `open_reader` to seek. That start is returned until `locate` or the next read resolves it.
+        An assigned value such as a time is returned as it is, until `locate` or a read resolves it to a position.
         """
         return self._cursor.position
 
@@ -202,7 +202,7 @@ class StreamReader:
         self._cursor.resolved(start, position, max(min_txid, start_txid))
 
     async def _check_history(self) -> None:
-        """Raise `NotOwnerError` if a restore has undone the reader's position. Called after a lost session."""
+        """After a lost session, raise `NotOwnerError` if a metadata restore removed records already read."""
         try:
             segments = await self._history.segments()  # no window: the position may move meanwhile
         except StreamNotFoundError as error:
@@ -337,7 +337,7 @@ class StreamReader:
             await asyncio.wait(self._stopping)
 
     async def _iteration_ended(self) -> None:
-        """Close the open ledger unless someone else waits, so that a reader holds nothing between iterations."""
+        """Stop prefetching and close the open ledger when an iteration ends, unless another task is still reading."""
         if not self._waiters:
             self._stop_prefetching()
             await self._stopped()

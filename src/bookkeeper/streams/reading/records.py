@@ -155,7 +155,8 @@ class KeyedBatch(RecordBatch):
 
 @lru_cache(maxsize=256)
 def batch_type(keyed: bool, schema: StreamSchema | None, tag: int | None = None) -> type[RecordBatch]:
-    """Return the class of a segment's batches. It holds the schema and position tag, as records have fixed fields."""
+    """Return the `RecordBatch` class to use for a segment. Records are tuples with fixed fields, so the stream's schema
+    and the ledger id that their positions carry (`tag`) are kept in a generated subclass."""
     batch, record = (KeyedBatch, DecodedRecord) if keyed else (RecordBatch, Record)
     if schema is None and tag is None:
         return batch
@@ -178,7 +179,7 @@ def _typed_batch(keyed: bool, schema: StreamSchema | None, segment: SegmentMetad
 
 
 def _typed_record(keyed: bool, schema: StreamSchema | None, *fields: Any) -> Record:
-    """Rebuild a pickled record from its fields and its position's `DLSN.tag`, which earlier releases did not pickle."""
+    """Rebuild a pickled record, including its schema and any ledger id that its position carried."""
     count = len(Record._fields)
     return batch_type(keyed, schema, *fields[count:])._record_type()(*fields[:count])
 

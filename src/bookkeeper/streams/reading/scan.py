@@ -71,7 +71,8 @@ class Scan:
         return issued(self._segments, position)
 
     async def batches(self) -> AsyncGenerator[RecordBatch | LostRecords | None, None]:
-        """Yield record batches, any skipped lost records, and after each segment None to pause prefetching."""
+        """Yield the stream's record batches in order, and a `LostRecords` for any lost records that are skipped. After
+        each segment, yield None so that the caller can pause prefetching."""
         try:
             while not self.reached_until and (start := await self._next_segment()) is not None:
                 if self._options.until is not None and start.position >= self._options.until:

@@ -17,9 +17,9 @@ from ..formats.stored import StoredRecords
 
 
 def decode_stored(segment: SegmentMetadata, entry: LedgerEntry) -> StoredRecords:
-    """Decode the records of an entry. Raises `CorruptEntryError`.
+    """Decode the records of a ledger entry. Raises `CorruptEntryError`.
 
-    Records that were written before their segment was published take its first transaction id.
+    Records written without a transaction id, before their ledger joined the stream, get the segment's first one.
     """
     try:
         stored = decode_entry(entry.data, enveloped=segment.enveloped)
@@ -32,9 +32,10 @@ def decode_stored(segment: SegmentMetadata, entry: LedgerEntry) -> StoredRecords
 async def find_in_ledger(
     ledger: LedgerReader, segment: SegmentMetadata, column: Callable[[StoredRecords], Sequence[int]], least: int
 ) -> DLSN:
-    """Return the position of the first retained record whose value in an ascending column is at least `least`.
+    """Binary-search a ledger for the first retained record whose key is at least `least`, and return its position.
 
-    Without one, return the position after the last visible entry. Raises `CorruptEntryError` and the client's errors.
+    `column` extracts the ascending keys, such as transaction ids, from an entry's records. If no record matches, return
+    the position after the last visible entry. Raises `CorruptEntryError` and the client's errors.
     """
     first = segment.first
     low, end = first.entry, ledger.last_add_confirmed + 1

@@ -107,7 +107,7 @@ async def check_retained(
 
 
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
-    """Return the `DLSN.tag` of the purged segment just before a position, if the truncation metadata still has it."""
+    """Return the ledger id recorded for the deleted segment just before a position, if any, for a staleness check."""
     if history.catalog is None or not follows_purged_anchor(segments, position):
         return None
     mark = await history.catalog.mark()
@@ -155,7 +155,8 @@ def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata
 
 
 async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
-    """Return the position for a start such as a time, and the lowest txid to read there. Raises `TruncatedError`."""
+    """Convert a reader's start argument, such as a time or `LATEST`, to an exact position. Return it with the
+    transaction id below which the reader must skip records. Raises `TruncatedError`."""
     segments = await _segments_for(history, start)
     if isinstance(start, DLSN):
         start = continued(segments, start, options)
@@ -213,7 +214,7 @@ async def _resolve(
 
 
 async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Return the position after the visible records. During a roll, the older open segment may still grow."""
+    """Return the position after the stream's visible records. If two segments are open, the older one decides."""
     segment = next((segment for segment in segments if not segment.completed), None)
     if segment is None:
         return after(segments)
@@ -250,7 +251,7 @@ async def _at_sequence_id(
 
 
 async def position_of(history: History, segments: Sequence[SegmentMetadata], offset: int) -> DLSN:
-    """Convert a retained or end offset of a partition to a stream position. All segments must have sequence ids."""
+    """Convert a Kafka offset, from the log's start to its end, to a position. All segments must have sequence ids."""
     segment = segments[bisect_right(segments, offset, key=lambda each: each.sequence_id) - 1]
     if segment.completed and offset >= segment.sequence_id + segment.records:
         return DLSN(segment.number + 1, 0, 0)
@@ -309,10 +310,10 @@ def _no_times() -> IncorrectParameterError:
 async def find_time(
     history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, partition: bool = False
 ) -> tuple[Record, int] | None:
-    """Return the first visible record whose time is at least `ms`, and that time. Times are unordered, so this scans.
+    """Scan for the first visible record whose time is at least `ms`, and return it with that time, or None.
 
-    - `partition`: search as the broker does. It assumes that no record is later than its transaction id, if that is a
-      time, and raises `NoSuchLedgerError` for an open segment without a ledger.
+    - `partition`: treat the stream as a Kafka partition. Where transaction ids are times, use them as upper bounds of
+      the records' times to skip ahead. Raise `NoSuchLedgerError` for an open segment that has no ledger.
     """
     keyed = await history.keyed()
     for segment in retained(segments):
@@ -347,9 +348,10 @@ async def find_offset_at_time(history: History, segments: Sequence[SegmentMetada
 async def find_offset_at_latest_time(
     history: History, segments: Sequence[SegmentMetadata], last_txid: int
 ) -> tuple[int, int] | None:
-    """Return the sequence id and time of a partition's first visible record with the highest time.
+    """Return the offset and timestamp of the first visible record that has a partition's highest timestamp.
 
-    That time is the last transaction id, unless its record was deleted or not written by a broker. Then this scans.
+    Brokers store the highest timestamp so far as the transaction id, so `last_txid` normally locates the record. If the
+    record was deleted or not written by a broker, the partition is scanned.
     """
     written = all(each.status & PRODUCER_STATE for each in segments[-1:])
     if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
@@ -406,7 +408,7 @@ async def _records(
 
 
 class RangePlanner:
-    """Splits a stream into entry ranges for Spark, also across a restore or recreation. Caches what cannot change."""
+    """Splits a stream into entry ranges that Spark tasks read in parallel, and reports records that were lost."""
 
     def __init__(
         self,

@@ -64,7 +64,7 @@ def was_removed_empty(segments: Sequence[SegmentMetadata], begun: SegmentMetadat
 
 
 def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata:
-    """Return a segment with its first sequence id. An open one takes it from its predecessor, if that is completed."""
+    """Return a segment's metadata with its first sequence id filled in, unless the previous segment is still open."""
     if segment.completed or segment.version < FIRST_WITH_SEQUENCE:
         return segment
     before = next((other for other in segments if other.number == segment.number - 1), None)
@@ -74,7 +74,7 @@ def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> S
 
 
 def lacks_number(segment: SegmentMetadata) -> bool:
-    """Return whether a segment's first sequence id is still unknown. `numbered` may find it in a newer list."""
+    """Return whether the sequence id of an in-progress segment's first record has yet to be determined."""
     return not segment.completed and segment.version >= FIRST_WITH_SEQUENCE and segment.start_sequence_id == -1
 
 

@@ -69,6 +69,6 @@ def checked_start(given: object) -> StartAt:
 
 
 def shown_time(record: Record) -> int | None:
-    """Return a record's timestamp, else its transaction id if that is a time, in milliseconds."""
+    """Return a record's time in milliseconds: its timestamp, else a transaction id that looks like a time, or None."""
     timestamp = record.timestamp
     return record.txid if timestamp is None and record.txid in CLOCK_TXIDS else timestamp

@@ -81,7 +81,7 @@ class Subscriptions:
                 await self._store(subscriber, start)
 
     async def _min_txid(self, subscriber: str, position: DLSN) -> int:
-        """Return the lowest transaction id to read when resuming at `position`, or -1."""
+        """Return the transaction id below which a subscriber that resumes at `position` skips records, or else -1."""
         node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
         at, _, txid = (b"" if node is None else node.data).partition(b" ")
         return int(txid) if at == stored_text(position).encode() and txid.isdigit() else -1

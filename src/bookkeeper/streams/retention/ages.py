@@ -21,7 +21,8 @@ RESOLUTION = 100
 
 
 def with_sighting(seen: Sightings, segments: Sequence[SegmentMetadata], now_ms: int, max_age: float) -> Sightings:
-    """Update `seen`, the times by which segments were observed complete, if the newest one's time is untrusted."""
+    """Return `seen`, the (segment number, time) pairs that say when retention first saw segments completed, brought up
+    to date. The newest completed segment is added only if its own completion time cannot be trusted."""
     seen = tuple(each for each in seen if each[1] <= now_ms)  # a later one is from a wrong clock
     newest = next((each for each in reversed(segments) if each.completed), None)
     if newest is None or _is_trusted(newest, now_ms):
@@ -33,7 +34,7 @@ def with_sighting(seen: Sightings, segments: Sequence[SegmentMetadata], now_ms: 
 
 
 def with_safe_times(segments: Sequence[SegmentMetadata], seen: Sightings, now_ms: int) -> list[SegmentMetadata]:
-    """Return the segments with completion times that are not too early. A time in the future is ignored."""
+    """Return the segments with each untrusted completion time replaced by an upper bound, so none expires too early."""
     found, bound = [], now_ms
     for segment in reversed(segments):
         if _is_trusted(segment, now_ms):

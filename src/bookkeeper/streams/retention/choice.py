@@ -67,12 +67,12 @@ class RetentionPolicy:
 
     @property
     def age_limit(self) -> float | None:
-        """`max_age` if even the newest records expire by it, else None."""
+        """The age at which any segment expires, even the newest; None if the policy may keep some regardless of age."""
         return self.max_age if self.mode is RetentionMode.AUTO and not self.min_segments else None
 
 
 def attainable(segments: Sequence[SegmentMetadata], before: DLSN) -> DLSN:
-    """Limit a truncation position to the end of the completed segments."""
+    """Return how far a stream can be truncated: to `before`, but not past the end of its completed segments."""
     completed = _completed(segments)
     end = DLSN(completed[-1].number + 1, 0, 0) if completed else DLSN(0, 0, 0)
     return min(before, end)

@@ -55,7 +55,7 @@ class Mark:
         return Check(self.path, self.version)
 
     def advanced(self, before: DLSN, *, discard: bool = False) -> Mark:
-        """Return a copy that truncates at least up to `before`; with `discard`, in offloaded copies too."""
+        """Return this truncation state moved forward to `before`. `discard` also hides earlier offloaded records."""
         discarded = max(before, self.discarded) if discard else self.discarded
         return replace(self, before=max(before, self.before), discarded=discarded)
 

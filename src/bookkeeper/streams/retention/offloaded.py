@@ -66,7 +66,7 @@ class OffloadIndex:
         self._known: dict[str, Offloaded] = {}
 
     async def life(self) -> int:
-        """Return the id that distinguishes this stream from others that had its name. Raises `StreamNotFoundError`."""
+        """Return the stream's unique id, which changes if it is deleted and recreated. Raises `StreamNotFoundError`."""
         root = await self._tree.get(self._paths.root, fresh=True)
         if root is None:
             raise StreamNotFoundError(f"there is no stream {self._paths.name} in {self._paths.namespace}")
@@ -129,7 +129,7 @@ class OffloadIndex:
                 raise StreamConflictError(f"{path} names another copy of the segment already") from None
 
     async def clear(self, life: int | None = None) -> None:
-        """Delete the offload index, but not the files, before the stream is deleted. `life` identifies the stream."""
+        """Delete the index of offloaded segments, but not their files. `life` is the stream's unique id."""
         directory = self._paths.offload(await self.life() if life is None else life)
         listing = await self._tree.children(directory, fresh=True)
         if listing is None:

@@ -31,7 +31,7 @@ BACKLOG_PER_CALL = 2_000
 
 
 def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
-    """Return completed segments as they are after truncation before a position."""
+    """Return the metadata of these completed segments, with the records before a position flagged as truncated."""
     changed = {old.number: new for old, new in marks(segments, before)}
     return [changed.get(segment.number, segment) for segment in segments]
 

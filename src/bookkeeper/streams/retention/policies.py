@@ -82,7 +82,8 @@ class StreamPolicy:
         return replace(policy, roll_age=limit if policy.roll_age is None else min(policy.roll_age, limit))
 
     def applied_to(self, default: Replication) -> Replication:
-        """Return the replication of new segments: the policy's with the password of `default`, or else `default`."""
+        """Return the replication settings for new segments: this policy's if it has any, otherwise `default`. The
+        ledger password always comes from `default`."""
         if self.replication is None:
             return default
         return replace(self.replication, password=default.password)

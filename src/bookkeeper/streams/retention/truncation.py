@@ -72,7 +72,7 @@ class Truncation:
     """Truncates one stream. Every call raises `StreamNotFoundError` once that stream is deleted."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers, life: int | None = None) -> None:
-        """`life` identifies the stream (`LogRecords.life`). Default: the one that has the name at the first call."""
+        """Prepare to truncate the stream with the unique id `life`, by default the one at `paths` on first use."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
@@ -80,7 +80,7 @@ class Truncation:
         self._mark_path = None if life is None else paths.truncation(life)
 
     async def _mark(self) -> Mark:
-        """Load the stream's truncation state. Raises if a later stream has the name, so no plan is applied to it."""
+        """Load the record of how far the stream is truncated. Raises `StreamNotFoundError` if it was recreated."""
         mark = await load_mark(self._tree, self._paths)
         if self._mark_path not in (None, mark.path):
             raise StreamNotFoundError(f"stream {self._paths.name} was deleted and created again during truncation")
@@ -88,7 +88,8 @@ class Truncation:
         return mark
 
     async def _update_mark(self, change: Callable[[Mark], Awaitable[Mark]]) -> Mark:
-        """Change the stream's truncation state by compare-and-set. Returns the new state with the old version."""
+        """Update the record of how far the stream is truncated by compare-and-set, and return the new state. The result
+        still carries the metadata version from before the write."""
         for _ in range(MAX_ATTEMPTS):
             changed = await change(mark := await self._mark())
             with suppress(RecordChanged, NoSuchRecord):
@@ -138,9 +139,10 @@ class Truncation:
         return await self.delete_truncated(segments)
 
     async def supersede(self, first: int) -> list[Operation]:
-        """Return the operations that truncate all segments, for the transaction that adds new ones from `first` on.
+        """Return the metadata operations that truncate all existing segments when a stream is overwritten.
 
-        The existing segments must be completed. Raises `Unsupported` if their format cannot be truncated.
+        `first` is the number of the first new segment. The existing segments must be completed. Raises `Unsupported` if
+        their format cannot be truncated.
         """
         mark = await self._mark()
         named, before = await self._list.named(), DLSN(first, 0, 0)
@@ -215,7 +217,7 @@ class Truncation:
         raise self._too_busy()
 
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
-        """Delete a truncated segment's ledger, but keep its metadata, which numbers the next segment."""
+        """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
         for segment in await self._list.refresh():
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
@@ -248,7 +250,8 @@ class Truncation:
     async def _dated(
         self, segments: Sequence[SegmentMetadata], max_age: float, seen_ms: int
     ) -> Sequence[SegmentMetadata]:
-        """Record which segments are completed by now, and return them with completion times that are not too early."""
+        """Return the segments with completion times that retention can safely use. This also stores when segments were
+        first seen completed, which serves as an upper bound where the writer's clock cannot be trusted."""
 
         async def change(mark: Mark) -> Mark:
             return replace(mark, seen=with_sighting(mark.seen, segments, seen_ms, max_age))
@@ -262,11 +265,11 @@ class Truncation:
         latest_ms: Callable[[], int] | None = None,
         in_force: Callable[[], Awaitable[bool]] | None = None,
     ) -> Retained:
-        """Truncate and delete the segments that a retention policy lets expire.
+        """Truncate and delete the segments that have expired under a retention policy.
 
-        - `now_ms`: the earliest that the present time can be, in milliseconds since 1970.
-        - `latest_ms`: returns the latest that it can be. None accepts the recorded completion times unchecked.
-        - `in_force`: asked once the segments are chosen. False means that the policy has changed, and keeps them.
+        - `now_ms`: a lower bound of the current time, in milliseconds since 1970.
+        - `latest_ms`: returns an upper bound of the current time. If None, stored completion times are trusted.
+        - `in_force`: called before deleting, to confirm that the policy still applies. If not, the segments are kept.
         """
         mark = await self._mark()
         if policy.mode is RetentionMode.NONE:

@@ -55,9 +55,9 @@ def _wider(stored: DataType, new: DataType, convert: bool) -> DataType | None:
 
 
 def conform(stored: DataType, new: DataType, path: str = "") -> DataType:
-    """Return `new` with the column types that `stored` has or would widen to. Raises `SchemaError`.
+    """Return the type in which to write data of type `new`, widened to match the stream's `stored` type.
 
-    A bigint becomes a stored double; its values are checked when they are encoded.
+    A bigint may be written to a double column; its values are checked when they are encoded. Raises `SchemaError`.
     """
     if "void" in (stored.name, new.name):
         return new
@@ -71,7 +71,8 @@ def conform(stored: DataType, new: DataType, path: str = "") -> DataType:
 
 
 def changes(old: DataType, new: DataType, path: str = "", *, added: bool = True) -> Iterator[str]:
-    """Describe each column of `new` that `old` cannot hold. `added`: include those that it lacks."""
+    """Yield a message for each column of the schema `new` whose values do not fit its type in the schema `old`. If
+    `added` is true, also report the columns that `old` lacks."""
     if old.name == new.name and new.name in ("struct", "array", "map"):
         known = dict(old.fields)
         for name, kind in new.fields:
@@ -84,9 +85,9 @@ def changes(old: DataType, new: DataType, path: str = "", *, added: bool = True)
 
 
 def check_not_renamed(versions: Sequence[DataType], new: DataType, path: str = "") -> None:
-    """Raises `SchemaError` if a struct gains a field and lacks one of its original fields.
+    """Raise `SchemaError` if a schema change looks like a rename: it adds a field and omits an original one.
 
-    A field that was added later may be missing, because the writer may not know about it yet.
+    A field that was added in a later schema version may be omitted, because the writer may not know about it yet.
     """
     earlier = [dict(each.fields) for each in versions if each.name == new.name]
     if not earlier:

@@ -49,7 +49,7 @@ class StreamSchema:
 
     @cached_property
     def row(self) -> DataType:
-        """The type that holds the rows of all schema versions."""
+        """The stream's current columns as a struct type, merged from all its schema versions."""
         return reduce(partial(merge, convert=True), self.versions)
 
     @property
@@ -66,7 +66,7 @@ class StreamSchema:
 
     @cached_property
     def by_header(self) -> dict[bytes, DataType]:
-        """The row type by Avro fingerprint prefix. Versions that differ only in a logical type's range share one."""
+        """The schema to decode a row with, by the row's Avro header. Versions with the same fingerprint are merged."""
         found: dict[bytes, DataType] = {}
         for version in self.versions:
             header = header_of(version)
@@ -87,7 +87,8 @@ class StreamSchema:
         return row
 
     def primitives(self, value: bytes, wanted: DataType | None = None) -> Any:
-        """Decode a row without Avro's logical types, and convert it to the type `wanted`. Raises `SchemaError`."""
+        """Decode a row into raw Avro values, such as integers for timestamps. If the struct type `wanted` is given,
+        convert the row to its columns. Raises `SchemaError`."""
         from fastavro import schemaless_reader
 
         parsed, body = self._parsed.get(value[:HEADER_SIZE]), BytesIO(value[HEADER_SIZE:])
@@ -123,14 +124,14 @@ class StreamSchema:
         return StreamSchema, (self.versions,)
 
     def conform(self, row: DataType) -> DataType:
-        """Return the type in which to write rows of type `row`, widened to the stored columns. Raises `SchemaError`."""
+        """Return a writer's columns, `row`, with their types widened to match the stream's. Raises `SchemaError`."""
         return conform(self.row, row)
 
     def evolve(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Return the schema after a write of rows in exactly this type. Raises `SchemaError`.
+        """Return this schema with a writer's columns, `row`, added as a version. Raises `SchemaError`.
 
-        - `convert`: also allow bigint to become double, and an integer a string. The caller has checked that a double
-          holds the stored values; a reader refuses one that it would round.
+        - `convert`: also let a bigint column become double, and an integer column become string. The caller must check
+          that the stored values fit a double exactly, because readers refuse to round them.
         """
         check_not_renamed(self.versions, row)
         merged = merge(self.row, row, convert=convert)

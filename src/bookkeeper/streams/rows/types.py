@@ -38,7 +38,7 @@ _ESCAPED = re.compile(r"_x([0-9A-F]{4,6})_")
 
 @dataclass(frozen=True, slots=True)
 class DataType:
-    """A scalar, `decimal`, `struct`, `array` (with the field `element`) or `map` (with `key` and `value`)."""
+    """A column or row type: a scalar, `decimal`, `struct`, `array` (field `element`) or `map` (`key` and `value`)."""
 
     name: str
     fields: tuple[tuple[str, DataType], ...] = ()
@@ -53,7 +53,7 @@ class DataType:
 
     @property
     def width(self) -> int:
-        """The stored bytes of a decimal."""
+        """The number of bytes in which a value of this decimal type is stored."""
         return 8 if self.precision <= 18 else 16
 
     def __str__(self) -> str:
@@ -136,7 +136,8 @@ def _avro(kind: DataType, own: str, primitive: bool, earlier: Sequence[DataType]
 
 
 def _unpromoted(kind: DataType, earlier: Sequence[DataType]) -> list[DataType]:
-    """A column's earlier types that Avro's schema resolution cannot read as `kind`, one for each union branch."""
+    """Return a column's earlier types that Avro cannot promote to its current type, `kind`. Each needs its own branch
+    in the column's Avro union, so that old rows stay readable."""
     if kind.name not in ("decimal", "string"):
         return []
 

@@ -139,12 +139,13 @@ class Reader:
     """Decodes the Avro values at given byte offsets into Arrow arrays. Raises `ValueError`, `IndexError`."""
 
     def __init__(self, data: Bytes, steps: int) -> None:
-        """`steps`: give up after reading this many fields and element positions."""
+        """Prepare to decode the Avro rows in `data`. Decoding raises `ValueError` after `steps` vectorised reads."""
         self._data = data
         self._steps = steps
 
     def read(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        """Return values written as `kind` in the compatible type `wanted`, and the offsets after them."""
+        """Decode one Avro value of type `kind` at each byte offset in `at`. Return the values as an Arrow array of type
+        `wanted`, and the offsets at which they end."""
         self._steps -= 1
         if self._steps < 0 or kind.name == "void":
             raise ValueError("not suited to vectorised decoding")
@@ -162,7 +163,7 @@ class Reader:
         return structs(wanted, children, len(at)), at
 
     def pick(self, row: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        """Decode the wanted columns of rows, skipping the fields before the first of them and after the last."""
+        """Decode the `wanted` columns of Avro rows. Return an Arrow array and the offsets where reading ended."""
         names = dict(wanted.fields)
         used = [index for index, (name, _) in enumerate(row.fields) if name in names] or [0]
         for _, kind in row.fields[: used[0]]:

@@ -72,7 +72,7 @@ async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> i
 
 
 def epoch_of(ledger_id: int) -> int:
-    """Return the leader epoch of a ledger's records. Only a metadata restore, which can lose records, raises it."""
+    """Derive the Kafka leader epoch of a ledger's records from its id. It increases only after a metadata restore."""
     return min(ledger_id >> BLOCK_BITS, MAX_EPOCH)
 
 
@@ -83,7 +83,8 @@ def end_of_epoch(segments: Sequence[SegmentMetadata], epoch: int, current: int) 
 
 
 async def resume_offset(namespace: Namespace, stream: str, committed: CommittedOffset, epoch: int) -> int:
-    """Return where a group continues. If a restore lost records that it had consumed, their offsets are used again."""
+    """Return the offset at which a consumer group resumes, normally the committed one. If a metadata restore lost
+    records that it had consumed, return the first lost offset, because new records reuse those offsets."""
     if committed.leader_epoch >= epoch:
         return committed.offset
     history = (await Stream.load(namespace.context, stream)).history

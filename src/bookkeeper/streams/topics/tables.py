@@ -1,4 +1,5 @@
-"""Name-to-integer tables, kept outside the topic list because release 0.2.0 fixes its format (spec broker §2.4)."""
+"""Small name-to-integer maps in the metadata store, such as the topics' replication factors (spec broker §2.4). They
+are kept outside the topic list, whose format must stay readable by release 0.2.0."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ Rows = Mapping[str, int]
 
 
 class Table:
-    """A stored, ordered map of names to integers. Calls raise `StreamMetadataError` and `MetadataError`."""
+    """An ordered map of names to integers in one metadata node. Calls raise `StreamMetadataError`, `MetadataError`."""
 
     def __init__(self, tree: RecordTree, path: str) -> None:
         self.path = path

@@ -77,10 +77,10 @@ class OfflineBookie:
         check_mounts(runtime, config)
 
     async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
-        """Check that a bookie's files, and with `of_cookie` its cookie in the metadata store, are safe to remove.
+        """Check that it is safe to delete a bookie's files: the bookie must be stopped.
 
-        Files of another cluster may be removed: that is the step after `metaformat`. A cookie under the same id in
-        this store then belongs to another bookie, and stays.
+        With `of_cookie`, its cookie in the metadata store is to be deleted too. The files must then belong to this
+        cluster, because otherwise that cookie is another bookie's.
         """
         await self.check_stopped()
         if of_cookie and await self.cookies():
@@ -97,8 +97,8 @@ class OfflineBookie:
     async def ledgers(self, *, with_fenced: bool = False) -> dict[int, LedgerMetadata]:
         """Return the metadata of all ledgers that have this bookie in an ensemble.
 
-        `with_fenced` adds all that are not open: their old writer may still send to this bookie. Raises
-        `MetadataError`, and `CorruptMetadata` for an unreadable record, which might name the bookie.
+        `with_fenced` adds every closed or recovering ledger, as its fenced writer may still send to this bookie. Raises
+        `MetadataError`, and `CorruptMetadata` for unreadable metadata, which might name the bookie.
         """
         found = {}
         async for ledger_id, record in records(self.driver.ledgers):

@@ -1,6 +1,6 @@
-"""Converts whole columns, from text or from the types of Parquet, ORC and JDBC. Each value is kept exactly or refused.
+"""Converts whole columns of ingested data to their target types. Each value is kept exactly or refused.
 
-`conversion` defines the rules. Arrow converts the values in a plain spelling, for which both give the same result.
+The module `conversion` defines the rules. For speed, Arrow converts the common formats, where its result is the same.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def _is_checked(source: pa.DataType, kind: pa.DataType) -> bool:
 
 
 def _number_text(values: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Format numbers for parsing as `kind`. For integers, give all digits: a float's shortest text is inexact."""
+    """Convert numbers to text to be parsed as the type `kind`. Floats bound for an integer type keep every digit."""
     if not (pa.types.is_floating(values.type) and pa.types.is_integer(kind)):
         return values.cast(pa.string())
     with suppress(pa.ArrowInvalid):

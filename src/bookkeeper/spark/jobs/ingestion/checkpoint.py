@@ -38,7 +38,8 @@ MAX_REMOVED = 100_000
 
 @dataclass(frozen=True)
 class Decisions:
-    """The dialect and columns that earlier ingest runs found. Column names are in lower case, except in `names`."""
+    """The CSV or JSON format details and columns that earlier ingest runs detected, kept so that later runs parse files
+    the same way. Column names are in lower case, except in `names`."""
 
     header: str | None = None
     escape: str | None = None
@@ -56,7 +57,7 @@ class Decisions:
 
 @dataclass(frozen=True)
 class State:
-    """An ingest checkpoint's content up to batch number `epoch`. One batch is saved alike, with only its own files."""
+    """The content of an ingest checkpoint as of batch number `epoch`, or the changes that one batch makes to it."""
 
     sink: str
     stream: str
@@ -82,10 +83,8 @@ class Checkpoint:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Lock the checkpoint against other ingest runs, where the file system has locks.
-
-        Elsewhere the sink refuses one of two rival batches.
-        """
+        """Lock the checkpoint against other ingest runs. On a file system without locks this does nothing, and the sink
+        rejects one of two conflicting batches instead."""
         make_directory(self._files, self._directory)
         if not isinstance(self._files, fs.LocalFileSystem):
             yield
@@ -122,7 +121,7 @@ class Checkpoint:
         self.state = replace(state, stream=stream)
 
     def note(self, records: Mapping[str, FileRecord | None]) -> None:
-        """Checkpoint changes to source files that add no rows, such as renames. None forgets a file."""
+        """Update the checkpoint for file changes that add no rows, such as renames. A None value deletes a record."""
         if records:
             self._notes |= records
             self._store(f"{self.state.epoch}-notes.json", {"files": self._notes})
@@ -148,7 +147,7 @@ class Checkpoint:
         return batch
 
     def commit(self, batch: State) -> None:
-        """Checkpoint a batch as stored. Raises `JobError` unless the sink's last commit has its number and token."""
+        """Record in the checkpoint that a batch is stored. Raises `JobError` if it is not the sink's last commit."""
         if _position(self._markers(batch.sink)) != (batch.epoch, batch.token):
             raise JobError(f"another job is writing as the sink {batch.sink}; stop it and run the ingest again")
         stem = f"{self._directory}/{batch.epoch}"

@@ -1,4 +1,4 @@
-"""The columns of a set of files, matched by name."""
+"""Derives one schema for the files of an ingest, matching their columns by name."""
 
 from __future__ import annotations
 
@@ -46,10 +46,10 @@ class Columns:
     def schema(
         self, declared: Types, earlier: Types, *, json: bool, typed: bool, inferred: Collection[str] = ()
     ) -> pa.Schema:
-        """Return the schema for reading the files: the `earlier` columns, then new ones. Raises `JobError`.
+        """Return the schema for reading the source files: the `earlier` columns, then new ones. Raises `JobError`.
 
-        `declared` types win. With `typed`, the earlier types are the stream's, and only those that were `inferred` can
-        widen. Names that differ only in case are one column, except in JSON.
+        The user's `declared` types take precedence. With `typed`, the earlier columns are the stream's, and only those
+        whose type ingest inferred (`inferred`) may widen. Column names ignore case, except in JSON.
         """
         if self.has_too_many_keys and json:
             raise JobError(f"the files have more than {MAX_FIELDS:,} different keys; ingest them as unchanged JSON")

@@ -33,10 +33,8 @@ class Split(NamedTuple):
 
 
 def regular_quotes(block: bytes, dialect: Dialect, *, inside: bool = False) -> buffers.Int64s | None:
-    """Return the offsets of the quotes in whole CSV lines, or None unless they alternately open and close fields.
-
-    `inside`: the block starts within a quoted field.
-    """
+    """Return the offsets of the quote characters in a block of CSV lines, or None unless they alternately open and
+    close fields. Set `inside` if the block starts within a quoted field."""
     quote, delimiter = dialect.quote.encode(), dialect.delimiter.encode()
     if not quote or quote not in block:
         return np.zeros(0, np.int64)

@@ -88,7 +88,8 @@ class Dialect:
             yield block
 
     def unescaped(self, line: str) -> str:
-        """Convert a CSV line's backslash escapes to standard form. `csv`'s `escapechar` would drop all backslashes."""
+        """Rewrite a CSV line's backslash-escaped quotes and backslashes in standard CSV form. The `csv` module's
+        `escapechar` is not used, because it would also drop backslashes that escape nothing."""
         quote, delimiter = re.escape(self.quote), re.escape(self.delimiter)
         quoted = rf"(?:^|(?<={delimiter})){' *' * self.skip_spaces}{quote}(?:[^{quote}\\]|\\.|{quote}{quote})*{quote}?"
 
@@ -152,7 +153,7 @@ class Table:
     """The file's first rows below any title rows, including any header."""
 
     def escape(self, options: ReaderOptions) -> str | None:
-        """Return the CSV escape character if an option names it or the file's first rows prove it."""
+        """Return the CSV escape character given by the options or evident from the first rows, or None if unknown."""
         quote = self.dialect.quote
         if options.get("escape") is not None or self.dialect.backslash or not quote:
             return "\\" if self.dialect.backslash else quote
@@ -164,7 +165,7 @@ class Table:
 
     @cached_property
     def regularity(self) -> float:
-        """The share of the rows that are as wide as the first; 0 for a single column."""
+        """The fraction of the sampled CSV rows that fit the first row's column count, or 0 if that count is 1."""
         width = len(self.rows[0].fields) if self.rows else 0
         if width < 2:
             return 0
@@ -176,9 +177,9 @@ class Table:
 def detect(
     sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None, usual: str | None
 ) -> Table:
-    """Detect the dialect of a CSV file from its first lines. Raises `InputError`.
+    """Detect a CSV file's dialect, and return its first lines parsed with that dialect. Raises `InputError`.
 
-    `declared` is the delimiter in the file's `sep=` line, and `usual` that of the source's other files.
+    `declared` is the delimiter in the file's `sep=` line. `usual` is the delimiter of the other files being ingested.
     """
     text, candidates = "".join(sample), options.delimiter or declared or DELIMITERS
     found = {each: _table(sample, first_line, options, each) for each in candidates if each in text}
@@ -229,7 +230,7 @@ def looks_like_header(rows: Sequence[Row]) -> bool:
 
 
 def looks_like_data(row: Row) -> bool:
-    """Return whether a row holds a number or date that is not a year."""
+    """Return whether a CSV row looks like data rather than a header: it has a date, or a number other than a year."""
     return any(_NUMERIC.fullmatch(each) and not re.fullmatch(r"\s*(19|20)\d\d\s*", each) for each in row.fields)
 
 
@@ -238,7 +239,7 @@ def has_only_names(row: Row) -> bool:
 
 
 def _rank(table: Table) -> tuple[bool, float, bool]:
-    """Score a CSV dialect. The best gives rows of mostly one width, and skips rows only above an evident header."""
+    """Return a sort key for a candidate CSV dialect, favouring consistent column counts and no skipped title rows."""
     plausible = table.regularity >= 0.9 and (not table.titles or looks_like_header(table.rows))
     return plausible, table.regularity, not table.titles
 
@@ -273,13 +274,13 @@ def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delim
 
 
 def _spaced(rows: Sequence[Row], delimiter: str) -> bool:
-    """Return whether a space follows the first delimiter, and a space or a quoted field every other one."""
+    """Return whether CSV rows consistently put a space after the delimiter, as in `a, b, c`."""
     followers = (each for row in rows for each in re.sub(r'"[^"]*"', '"', row.text).split(delimiter)[1:] if each)
     return next(followers, "").startswith(" ") and all(each.startswith((" ", '"')) for each in followers)
 
 
 def _count_titles(rows: Sequence[Row], header: bool, spaced: bool) -> int:
-    """Count the title rows above a CSV header. They must have few values, and the next row must look like a header."""
+    """Count the title rows to skip at the top of a CSV file: mostly empty rows above what looks like the header."""
     widths = Counter(width for row in reversed(rows) if (width := row.width) > 1)
     if not widths:
         return 0

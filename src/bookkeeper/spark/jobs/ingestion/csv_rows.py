@@ -46,7 +46,7 @@ class CsvLayout:
 
     @classmethod
     def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
-        """Detect a CSV file's dialect and columns. `delimiter`: that of other source files. Raises `InputError`."""
+        """Detect a CSV file's layout, preferring `delimiter` if several delimiters fit. Raises `InputError`."""
         rest = (line for block in blocks(text) for line in block.splitlines(keepends=True))
         offset, first = sum(map(len, islice(rest, options.skip_rows or 0))), 1 + (options.skip_rows or 0)
         head = _sample(rest)

@@ -54,7 +54,8 @@ def write(
     shape: RecordShape,
     given: Mapping[str, str],
 ) -> tuple[int, int, set[str]]:
-    """Store the rows in parts of files in one commit. Return the counts of all and of bad rows, and the warnings."""
+    """Parse source files in Spark tasks, and write their rows to the stream in one commit. Return the total number of
+    rows, the number of invalid rows, and the warnings."""
     roles = {"rowMode": "typed", "keyColumn": shape.key, "timestampColumn": shape.event_time} if shape.typed else {}
     schema = columns if shape.typed else pa.schema({"payload": pa.binary()})
     if shape.dead_letters:
@@ -86,7 +87,7 @@ def write(
 def _records(
     batches: Iterable[pa.RecordBatch], schema: pa.Schema, shape: RecordShape, unit: str, counts: Counter[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Turn scanned rows into the sink's columns. A bad row becomes a dead letter, or raises `JobError`."""
+    """Convert parsed rows to sink input. Invalid rows go to the dead-letter stream, if any, or raise `JobError`."""
     for batch in batches:
         columns = batch.columns[: -len(ORIGIN)] if shape.typed else [batch[TEXT]]
         bad, letters = np.zeros(batch.num_rows, np.bool_), []

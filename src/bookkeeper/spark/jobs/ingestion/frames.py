@@ -38,7 +38,8 @@ S = TypeVar("S", bound=SourceFile | Delivery | Part)
 
 
 def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[SourceFile]) -> list[str]:
-    """Return the options, SQL functions and one of the files that make ingest use Spark's file reader, not its own."""
+    """List the reasons why ingest must use Spark's file reader instead of its own parsers. Each is the name of an
+    option, an SQL function or a compressed file that only Spark supports."""
     packed = [file.name for file in files if options.format != "parquet" and file.name.endswith(HADOOP_CODECS)]
     return [*options.spark_only(), *_FILE_FUNCTIONS.findall(" ".join(shape.expressions)), *packed[-1:]]
 
@@ -55,9 +56,9 @@ def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) ->
 
 
 class FileFrames:
-    """Splits an ingest run's new rows into batches with one schema, and reads each as a DataFrame. Raises `JobError`.
+    """Splits an ingest run's new rows into batches, and reads each batch as a DataFrame. Raises `JobError`.
 
-    `stored` is the schema of a typed stream. Without one, `earlier` has the columns of earlier runs.
+    `stored` is the target stream's row schema. If it is None, `earlier` supplies the columns that earlier runs found.
     """
 
     def __init__(
@@ -102,7 +103,8 @@ class FileFrames:
         return sorted(self._warnings, key=natural_key)
 
     def write_directly(self, batch: Sequence[Delivery], options: Mapping[str, str]) -> tuple[int, int] | None:
-        """Store a batch without a DataFrame, and return the counts of all and of bad rows. None if it needs SQL."""
+        """Write a batch from the tasks that parse its files, bypassing DataFrames, and return the total and invalid row
+        counts. Return None without writing if the batch needs Spark SQL or Spark's file reader."""
         scanner, schema, shape = self._scanner, self.schema, self._shape
         if self._native or self._time_patterns() or not direct.supports(scanner.options.format, schema, shape):
             return None
@@ -112,9 +114,9 @@ class FileFrames:
         return rows, bad
 
     def _compare(self, batch: Sequence[Delivery], warnings: list[str]) -> Decisions:
-        """Check the columns of a batch's files, and return the dialect and columns to checkpoint with it.
+        """Check a batch's columns against earlier files, and return the parsing choices to checkpoint.
 
-        A renamed column or an unrelated file is refused. Untyped records name their own columns, so they only warn.
+        A renamed column or an unrelated file raises `JobError` for typed rows, and is otherwise added to `warnings`.
         """
         scanner, before, stored = self._scanner, self._before, self._stored
         options, declared = scanner.options, {name.lower() for name in scanner.declared}
@@ -164,7 +166,8 @@ class FileFrames:
         return shape.evaluate(rows, verbatim=options.format in ("text", "json"))
 
     def _time_patterns(self) -> dict[str, tuple[str, str]]:
-        """Return the columns that Spark parses with a date pattern, with their type and option."""
+        """Return the columns to parse with a user's date or time pattern. Each column name maps to its SQL type and the
+        name of the option that holds the pattern, such as `dateFormat`."""
         kinds = {each.name: from_arrow_type(each.type, True).simpleString() for each in self.schema}
         given = {kind: option for kind, option in TIME_FORMATS.items() if self._scanner.options.get(option)}
         return {name: (kind, given[kind]) for name, kind in kinds.items() if kind in given}
@@ -175,7 +178,8 @@ class FileFrames:
         return reduce(Columns.merge, _in_tasks(self._spark, parts, self._scanner.inspect))
 
     def _scan(self, parts: Sequence[Part], schema: pa.Schema) -> DataFrame:
-        """Read parts of files as a DataFrame. Warnings travel as extra rows, as Spark Connect has no accumulators."""
+        """Read file splits as a DataFrame. Tasks report warnings in extra rows, which are collected and filtered out
+        here, because Spark Connect has no accumulators."""
         scanner, result = self._scanner, pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
 
         def scan(some: Sequence[Part]) -> Iterator[pa.RecordBatch]:
@@ -214,6 +218,6 @@ def _tasks(spark: SparkSession, items: Sequence[S]) -> list[list[S]]:
 
 
 def _in_tasks(spark: SparkSession, items: Sequence[S], work: Callable[[list[S]], T]) -> list[T]:
-    """Run `work` on groups of files or of their parts, a task each. A single group runs on Spark's driver."""
+    """Run `work` on groups of files or splits, in Spark tasks if there are several groups, and return the results."""
     tasks = _tasks(spark, items)
     return map_tasks(spark, tasks, work) if len(tasks) > 1 else list(map(work, tasks))

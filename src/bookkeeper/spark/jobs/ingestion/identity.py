@@ -55,7 +55,7 @@ _STORED, _COPIES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileS
 
 
 class FileRecord(NamedTuple):
-    """What an ingest checkpoint knows of a source file. Its format 1 has three fields, and 2 lacks the last three."""
+    """The ingest checkpoint's record of one source file. Fields that older checkpoint formats lack have defaults."""
 
     name: str
     size: int | None
@@ -110,7 +110,8 @@ class Classification:
 
 
 class Inventory:
-    """Compares source files with the ingest checkpoint: fingerprint the `unrecognised` ones, then call `classify`."""
+    """Finds the rows that are not yet ingested, by comparing source files with the checkpoint. The caller fingerprints
+    the files in the attribute `unrecognised`, and passes the results to `classify`."""
 
     def __init__(
         self, known: Mapping[str, FileRecord], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
@@ -145,7 +146,8 @@ class Inventory:
                 }
 
     def probes(self) -> Probes:
-        """Return the lengths of the newest ingested files that a file of another name may extend, by first line."""
+        """Return the lengths of recently ingested files, keyed by the checksum of their first line. Hashing an unknown
+        file up to these lengths shows whether it is one of them, renamed and perhaps extended."""
         found: dict[int, set[int]] = defaultdict(set)
         for key, each in reversed(self._known.items()) if self.unrecognised else ():
             free = key not in self._claimed or self._identity == "content"
@@ -158,7 +160,8 @@ class Inventory:
         return [length for each in self._history(file)[-PROBES_PER_LINE:] for length in (each.length, each.inherited)]
 
     def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
-        """Decide which rows of the files are new, grown files first. `tails`: reading can start within a file."""
+        """Return which rows of the source files must be ingested, listing files that have grown before new ones. Pass
+        `tails=False` if the reader can only read whole files."""
         self._tails, names = tails, {each.name for each in self._known.values() if each.state in _STORED}
         ranked = sorted(surveys, key=lambda at: (-at.whole.end.offset, at.file.name not in names, at.file.modified))
         self._unmatched = {each.file.name: each for each in ranked}  # an original precedes its copies
@@ -183,7 +186,8 @@ class Inventory:
         return found
 
     def _still_applies(self, known: FileRecord) -> bool:
-        """Return whether a checkpoint record holds. A skipped file is judged again once options or rules change."""
+        """Return whether a checkpoint record is still valid. The record of a skipped file is not if the options or
+        rules for skipping have changed, so that the file is considered again."""
         if known.state in _COPIES:
             return self._skip_copies and (self._identity != "path" or known.original == known.name)
         return known.state != FileState.CHANGED or (self._on_change != "store" and known.head is not None)
@@ -196,7 +200,8 @@ class Inventory:
         return [self._known[key] for key in self._by_path.get(self._path(file.path), ())]
 
     def _scope(self, path: str) -> str:
-        """Return the key that two files must share to count as the same file, or as copies."""
+        """Return the key that limits duplicate detection. With `fileIdentity=path` it is the file's path, so only files
+        at the same path count as duplicates. Otherwise it is the same for all files."""
         return self._path(path) if self._identity == "path" else ""
 
     def _warn(self, notice: str, *values: object) -> None:
@@ -211,7 +216,7 @@ class Inventory:
         return True
 
     def _claim(self, key: str, file: SourceFile, now: FileRecord) -> None:
-        """Assign the checkpoint record `key`, with the content `now`, to a source file, so that no other matches it."""
+        """Mark the checkpoint record `key` as matched to a source file, so that no other file can match it."""
         self._claimed.add(key)
         if now.state in _COPIES:
             part = "the beginning of " if now.state == FileState.FRAGMENT else ""
@@ -224,7 +229,7 @@ class Inventory:
                 self._originals[now.lines[0]].append((key, file, now.head or ""))
 
     def _match_format_1(self, survey: Survey, moved: bool) -> None:
-        """Find a file by size and time among the records of a format 1 checkpoint, and add its fingerprint there."""
+        """Match a file to a record in the oldest checkpoint format, which has no content hash, and upgrade it."""
         file = survey.file
         for key in self._by_digest.get(str(file.modified), ()):
             name, size = self._known[key][:2]
@@ -235,9 +240,9 @@ class Inventory:
                 return
 
     def _assign(self, keys: Sequence[str], surveys: Sequence[Survey]) -> None:
-        """Match checkpoint records of equal content to the files that start with it, by name, path, time and inode.
+        """Pair the checkpoint records `keys`, which describe equal content, with files that start with that content.
 
-        The log of a quiet day is the beginning of its successor. Its time and inode show which of the two it is.
+        Name, path, modification time and inode break ties, as between two logs that start with the same banner.
         """
         quiet = [each for each in surveys if self._known[keys[0]].may_be_banner and ROTATED.search(each.file.name)]
         rounds: list[tuple[Sequence[Survey], Callable[[FileRecord], object]]] = [
@@ -274,7 +279,7 @@ class Inventory:
         return (in_place and self._identity != "content") or self._original(survey) is None
 
     def _is_backup(self, file: SourceFile, old: FileRecord) -> bool:
-        """Return whether a file equal to the ingested file `old` is a copy made before an edit, not a rename."""
+        """Return whether `file` is a backup copy made before the ingested file `old` was edited."""
         edited = self._unmatched.get(old.name) if self._skip_copies and old.lines and old.state in _STORED else None
         return edited is not None and not 0 < old.inode == file.inode and self._is_edit(old, edited, file)
 
@@ -333,7 +338,8 @@ class Inventory:
             self._deliveries[key] = Delivery(key, _record(survey, prefix), survey, survey.start, prefix.end)
 
     def _settled(self, survey: Survey, *, grown: bool = False) -> Prefix | None:
-        """Return the part of a file that its writer has finished."""
+        """Return the part of a file that is safe to ingest now. If the file may still be growing, that is only its
+        complete lines, or None if none can be ingested yet."""
         complete = survey.complete if self._tails and survey.error is None else None
         terminated = complete is not None and complete.end == survey.whole.end
         if terminated or not (survey.active or self._is_unsettled(survey.file, grown)):
@@ -343,7 +349,8 @@ class Inventory:
         return complete if part else None
 
     def _original(self, survey: Survey) -> tuple[FileState, str, str] | None:
-        """If a file copies all or the start of another, return which, with the original's checkpoint id and name."""
+        """Detect whether a file is a full copy (`COPY`) or a prefix (`FRAGMENT`) of another source file. Return that
+        state with the other file's checkpoint id and name, or None if it is neither."""
         file, whole = survey.file, survey.whole
         if not self._skip_copies or (_record(survey).may_be_banner and self._rotation(file)):
             return None
@@ -366,12 +373,12 @@ class Inventory:
         return None
 
     def _rotation(self, file: SourceFile) -> SourceFile | None:
-        """Return the rotated file, or dated backup, that has appeared since a file with this path was stored."""
+        """Return a file's rotated copy, such as `app.log.1`, if one has appeared since the file was last ingested."""
         found = self._listing.last_rotation(file)
         return found if found and all(found.modified >= each.modified for each in self._history(file)[-1:]) else None
 
     def _is_rotated_log(self, file: SourceFile) -> bool:
-        """Return whether a file is the new log that a log rotation began, or a rotated one no newer than that."""
+        """Return whether a file results from log rotation: a fresh `app.log`, or an `app.log.1` no newer than it."""
         log = ROTATED.sub("", file.name)
         return bool(self._rotation(file)) if log == file.name else file.modified <= self._times.get(log, 0)
 
@@ -407,7 +414,8 @@ class Inventory:
         return True
 
     def _is_edit(self, old: FileRecord, survey: Survey, backup: SourceFile | None) -> bool:
-        """Return whether a file is an edit of the ingested file `old`. `backup` may be its copy, or a rotated log."""
+        """Return whether a file is an edited version of the ingested file `old`, rather than new data under its name.
+        `backup`, if given, is a file that may still hold the old content, for comparing lines."""
         if self._on_change == "store" or self._name_only or not old.digest:
             return self._on_change != "store"
         if _REUSED.search(old.name) or not self._keeps_lines(old, survey):
@@ -430,7 +438,7 @@ class Inventory:
         return len(missing) <= 1 and (old.lines[-1] not in missing or len(head) >= SHORT_LINES * HEAD_DIGITS)
 
     def _report_overlaps(self) -> None:
-        """Warn of new files with another file's first line. It may be a fixed banner, or the start of repeated rows."""
+        """Warn about new files that start like another ingested file, because they may duplicate its rows."""
 
         def start(known: FileRecord) -> tuple[object, ...]:
             partition = (part for part in dirname(known.path).split("/") if "=" in part)
@@ -450,7 +458,7 @@ class Inventory:
 
 
 def _repeats(new: FileRecord, old: FileRecord) -> bool:
-    """Return whether a log file has most of another's first lines, and neither is just the other's opening banner."""
+    """Return whether the log file `new` repeats most of the first lines of `old`, beyond a shared startup banner."""
     ours, theirs = (re.findall("." * HEAD_DIGITS, each.head or "") for each in (new, old))
     quiet = (new.may_be_banner or old.may_be_banner) and ours[: len(theirs)] == theirs[: len(ours)]
     return not quiet and 2 * len(set(ours) & set(theirs)) > len(theirs)

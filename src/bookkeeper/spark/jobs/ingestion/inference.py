@@ -46,12 +46,12 @@ class ValueSummary:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the values seen determine no type: only nulls, and arrays and objects without other values."""
+        """Whether no type can be inferred, because only nulls and arrays or objects without values were seen."""
         nested = self.kinds.keys() <= {"array", "object"} and len(self.fields) <= MAX_FIELDS
         return nested and all(each.is_empty for each in self.fields.values())
 
     def omitted(self, path: str, kind: pa.DataType | None) -> Iterator[str]:
-        """Yield the paths of the empty arrays and objects that have no field in the chosen type."""
+        """Yield the paths of the JSON fields that the inferred type `kind` omits because they were always empty."""
         if kind is None:
             yield from [path] if self.kinds and self.is_empty else ()
         elif pa.types.is_struct(kind) or pa.types.is_list(kind):
@@ -92,7 +92,7 @@ class ValueSummary:
         self.kinds.setdefault(kind, origin)
 
     def add_texts(self, texts: pa.Array, origin: Origin) -> None:
-        """Observe a column of strings for type inference. Arrow checks the common spellings, `add_text` the rest."""
+        """Add a column of strings to the summary for type inference. This is the vectorized form of `add_text`."""
         texts = texts.drop_null()
         for text in texts[:1].to_pylist():
             self.add_text(text, origin)
@@ -120,9 +120,11 @@ class ValueSummary:
     def type(
         self, path: str, stored: pa.DataType | None = None, *, strict: bool = False, widen: bool = False
     ) -> pa.DataType:
-        """Return a type for all values seen. A stream's `stored` type only gains fields, or with `widen` fractions.
+        """Infer an Arrow type that holds all observed values.
 
-        Mixed kinds become text; with `strict` they raise `ValueError`, and empty fields are left out.
+        If the stream already has the column, its `stored` type is kept, but structs gain new fields, and `widen` lets
+        integers widen. Values of mixed types become strings. With `strict`, they raise `ValueError` instead, and fields
+        that were always empty are omitted.
         """
         if stored is not None:
             kind = "object" if pa.types.is_struct(stored) else "array" if pa.types.is_list(stored) else None
@@ -162,7 +164,8 @@ class ValueSummary:
         return "number"
 
     def _add_numbers(self, texts: pa.Array, plain: buffers.Mask) -> buffers.Mask:
-        """Note the precision of the `plain` decimal texts with at most 18 integer digits, and return their mask."""
+        """Update the observed precision and scale from the decimal strings that the mask `plain` selects. Return a mask
+        of the rows handled, which excludes numbers with more than 18 integer digits."""
         bounds, points = buffers.bounds_of(texts), buffers.unwrap(pc.find_substring(texts, "."), np.int32)
         lengths = np.diff(bounds)
         digits = np.where(points < 0, lengths, points) - casting.mask(pc.starts_with(texts, "-"))

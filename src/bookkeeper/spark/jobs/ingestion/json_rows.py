@@ -1,4 +1,4 @@
-"""The values of a JSON file: one per line, the elements of an array, or indented documents. Their text is kept."""
+"""Parses the rows of a JSON file (JSON Lines, an array or multi-line documents), keeping each row's original text."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Number(str):
 
 
 class RepeatedKeys(dict[str, Any]):
-    """An object that had a key twice, so that columns would lose a value."""
+    """A parsed JSON object with a duplicate key, which cannot be converted to columns without losing a value."""
 
 
 class JsonLayout(Enum):
@@ -70,7 +70,8 @@ def json_layout(text: Iterable[bytes], options: ReaderOptions, name: str) -> Jso
 def json_rows(
     text: Iterable[bytes], options: ReaderOptions, first_line: int, *, document: bool, values: bool
 ) -> Iterator[JsonRow]:
-    """Yield the rows of JSON text; without `values`, only validated. Raises `InputError` if parsing cannot resume."""
+    """Yield (line number, text, parsed value, error) for each row of JSON text. With `values=False`, only the syntax is
+    checked. Raises `InputError` for an error that makes the remaining rows unreadable."""
     number = Number if values else len
     decoder = json.JSONDecoder(
         parse_float=number,
@@ -123,7 +124,7 @@ def _cause(error: Exception) -> str:
 
 
 def _has_too_many_values(text: str) -> bool:
-    """Count the commas and brackets outside strings, without building the values."""
+    """Return whether JSON text holds more than `MAX_VALUES` values, judging by its commas and brackets."""
     if sum(map(text.count, ",[{")) <= MAX_VALUES:
         return False
     return next(islice(_NEXT_VALUE.finditer(text), MAX_VALUES, MAX_VALUES + 1), None) is not None
@@ -188,7 +189,7 @@ class _Document:
         self._at = to
 
     def _extend(self) -> bool:
-        """Read on to double the buffered, unparsed text, which keeps repeated parsing linear. False at the end."""
+        """Double the buffer of unparsed text, so that parse retries take linear time. Return False at end of file."""
         rest, more = self._window[self._at :], ""
         if len(rest) > MAX_ROW_BYTES:
             raise long_row(self._line)

@@ -74,7 +74,7 @@ def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
 class Listing:
     """The input files that a file name, directory or glob pattern selects. Raises `JobError` if nothing matches.
 
-    `texts` are the lower-case names of the columns that are known to be strings.
+    `texts` names the string columns, in lower case. Their partition values, such as `zip=01234`, keep leading zeros.
     """
 
     def __init__(self, source: str, options: ReaderOptions, checkpoint: str, texts: Collection[str] = ()) -> None:
@@ -107,7 +107,7 @@ class Listing:
         return self._file(info, info.path) if (info := self._rotations[directory].get(path)) else None
 
     def clean(self, file: SourceFile) -> bool:
-        """Delete or archive an ingested file per `cleanSource`, unless changed since listed. True if it is gone."""
+        """Apply the option `cleanSource` to an ingested file unless it has changed. Return whether it was removed."""
         if self._options.clean_source == "off" or file.has_changed():
             return False
         path = open_files(file.address)[1]

@@ -81,10 +81,10 @@ class Matcher:
 
 
 def positional_names(declared: Sequence[str], earlier: Sequence[str], width: int) -> list[str]:
-    """Name the columns of a CSV file of `width` fields without a header. Any further one is `_c` and its index.
+    """Return the column names for a CSV file with `width` columns and no header.
 
-    A schema names the fields in order. One that has only some of the earlier names, or names such as `_c2`, just
-    gives types.
+    The names in the user's schema (`declared`) apply by position. If the schema only gives types for some columns, the
+    names from `earlier` runs are kept. Columns left unnamed are called `_c<index>`.
     """
     known = {name.lower() for name in earlier}
     names = [name for name in declared if not _POSITIONAL.fullmatch(name)]

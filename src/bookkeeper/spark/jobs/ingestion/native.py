@@ -38,7 +38,7 @@ _STRICT = {
 
 
 def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -> DataFrame:
-    """Convert rows from Spark's reader to the declared types, or else the stream's, as ingest's own parsers do.
+    """Cast rows from Spark's own reader to the column types that the user declared, or else to the stream's.
 
     Adds the `ORIGIN` columns, which hold a row's file, line, text and error.
     """
@@ -76,7 +76,7 @@ def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -
 
 
 def file_columns(spark: SparkSession, files: Sequence[SourceFile], scanner: Scanner) -> dict[str, FileColumns]:
-    """Return the columns of each file. Spark's reader does not tell which keys all objects of a JSON file have."""
+    """Return the columns that Spark's own reader finds in each file, by file name."""
     found: dict[str, FileColumns] = {}
     for file in files if scanner.options.format != "text" else ():
         dialect, own = _detect_dialect(file, scanner)
@@ -152,7 +152,7 @@ def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType,
 
 
 def _times_as_text(kind: DataType) -> DataType | None:
-    """Return a type reduced to its timestamps, as strings, or None if it has none."""
+    """Return a Spark type that reads only the timestamps within `kind`, as strings, or None if it contains none."""
     if isinstance(kind, StructType):
         fields = [StructField(each.name, text) for each in kind if (text := _times_as_text(each.dataType))]
         return StructType(fields) if fields else None

@@ -41,7 +41,7 @@ def needs_spark(stream: pa.NativeFile) -> bool:
 
 
 def row_group_starts(stream: pa.NativeFile, size: int) -> list[tuple[int, int]]:
-    """Split a Parquet file about every `size` bytes. Return the (row group, row) of each split, then of the end."""
+    """Return (row group, row number) split points about `size` bytes apart, the last being the Parquet file's end."""
     metadata, starts, row, waiting = pq.read_metadata(stream), [], 1, 0
     for number in range(metadata.num_row_groups):
         if waiting >= size:
@@ -59,7 +59,8 @@ def spark_types(stream: pa.NativeFile) -> dict[str, pa.DataType]:
 
 
 def in_spark_type(values: pa.Array, own: pa.DataType, wanted: pa.DataType) -> pa.Array:
-    """Cast a Parquet column to its Spark type `own`, except times `wanted` as text. Raises `pa.ArrowException`."""
+    """Cast a Parquet column to `own`, its Spark-compatible type. Timestamps are left unchanged, keeping their
+    nanoseconds, if they are already text or the target type `wanted` is string. Raises `pa.ArrowException`."""
     textual = pa.types.is_timestamp(own) and pa.string() in (wanted, values.type)
     return values if textual else values.cast(own)
 
@@ -84,10 +85,10 @@ def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[
 def parquet_batches(
     stream: pa.NativeFile, columns: list[str] | None = None, groups: range | None = None
 ) -> Iterator[pa.RecordBatch]:
-    """Yield a Parquet file's rows in order. Raises `ValueError`.
+    """Yield a Parquet file's rows in order, as Arrow batches. Raises `ValueError`.
 
-    INT96 is read twice: microseconds lack the last digits, and nanoseconds wrap around after the year 2262. Where a
-    batch uses those digits, the column is text.
+    INT96 timestamps are read in both microseconds, which lose digits, and nanoseconds, which overflow after the year
+    2262. A column with sub-microsecond digits in a batch is returned as text.
     """
     options = {"page_checksum_verification": True, "buffer_size": 1 << 20, "pre_buffer": False}
     file, fine = (pq.ParquetFile(stream, coerce_int96_timestamp_unit=unit, **options) for unit in ("us", "ns"))
@@ -114,7 +115,7 @@ def _with_nanos(batch: pa.RecordBatch, nanos: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
-    """Return whether any timestamp in a column, read in both units, has digits beyond microseconds."""
+    """Return whether any timestamp has sub-microsecond digits, given one column read at both precisions."""
     if pa.types.is_struct(nanos.type):
         return any(map(_any_nanos, micros.flatten(), nanos.flatten()))
     if pa.types.is_nested(nanos.type):
@@ -125,7 +126,7 @@ def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
 
 
 def _remainder(micros: pa.Array, nanos: pa.Array) -> pa.Array:
-    """Return the nanoseconds beyond each microsecond. `micros` times 1000 overflows just as `nanos` did."""
+    """Return each timestamp's sub-microsecond part in nanoseconds. This is correct even if `nanos` overflowed."""
     return pc.subtract(nanos.cast(pa.int64()), pc.multiply(micros.cast(pa.int64()), 1000))
 
 
@@ -150,7 +151,8 @@ def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
 
 
 def evolved_type(stored: pa.DataType, found: pa.DataType, *, widen: bool) -> pa.DataType:
-    """Return a stream's type with the new fields of a file's type. `widen`: also with its wider numbers."""
+    """Return a stream's column type `stored`, extended by any new struct fields in a file's column type `found`. With
+    `widen`, numeric types are also widened to fit the file's values."""
     if pa.types.is_struct(stored) and pa.types.is_struct(found):
         fields = {field.name: field.type for field in stored}
         for each in found:
@@ -170,7 +172,7 @@ def evolved_type(stored: pa.DataType, found: pa.DataType, *, widen: bool) -> pa.
 
 
 def without_nulls(kind: pa.DataType) -> pa.DataType:
-    """Replace the type of columns without any value by string."""
+    """Return an Arrow type with every null type in it, at any depth, replaced by string."""
     return _map_leaves(kind, lambda leaf: pa.string() if pa.types.is_null(leaf) else leaf)
 
 

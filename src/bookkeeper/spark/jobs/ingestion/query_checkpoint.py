@@ -21,9 +21,9 @@ def query_id(files: fs.FileSystem, root: str) -> str | None:
 
 
 def stored_files(files: fs.FileSystem, root: str, marker: Marker | None) -> dict[str, int]:
-    """Return the modification time of each file that a streaming query ingested. `marker` is its sink's last commit.
+    """Read a streaming query's checkpoint, and return the modification time of each file that the query ingested.
 
-    The last batch may be published without a commit in the checkpoint. Raises `JobError`.
+    `marker` is the sink's last commit, which may be one batch ahead of the checkpoint. Raises `JobError`.
     """
     commits = files.get_file_info(fs.FileSelector(f"{root}/commits", allow_not_found=True))
     last = max([marker.epoch if marker else -1, *(int(each.base_name) for each in commits if each.base_name.isdigit())])

@@ -68,7 +68,7 @@ class ReaderOptions:
         return flag(self.given, name, default)
 
     def ignored(self) -> list[str]:
-        """Return the user's reader options that do not apply to the chosen input format, but to another."""
+        """Return the names of the given options that have no effect because they belong to another input format."""
         return [key for key in self.given if key in _NAMES and _NAMES[key] not in (*LISTING, *PARSING[self.format])]
 
     def spark_only(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Turns ingested rows into the sink's columns. A bad row fails the write, or becomes a dead letter in its commit."""
+"""Converts ingested rows to the sink's input. An invalid row fails the write, or goes to the dead-letter stream."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def as_json(rows: DataFrame) -> Column:
 
 
 def mark_bad(rows: DataFrame, condition: Column, cause: str, value: Column | None = None) -> DataFrame:
-    """Give the rows that meet a condition the error message `cause`, which makes them bad. A row keeps its first."""
+    """Mark the rows that meet a condition as invalid, with the error message `cause` unless they already have one."""
     text = F.lit(cause) if value is None else F.concat(F.lit(f"{cause}: "), F.substring(value.cast("string"), 1, 60))
     return rows.withColumn(PROBLEM, F.coalesce(F.col(PROBLEM), F.when(condition, text)))
 
@@ -81,8 +81,8 @@ class RecordShape:
     def evaluate(self, rows: DataFrame, *, verbatim: bool, hidden: Sequence[str] = ()) -> DataFrame:
         """Add columns with each record's payload, key and event time to the rows read from the source.
 
-        - `verbatim`: the default payload is the row's text.
-        - `hidden`: columns that serve only expressions, and are dropped.
+        - `verbatim`: by default, use the row's original text as the payload instead of its JSON form.
+        - `hidden`: columns that the SQL expressions may use, but that are dropped from the result.
         """
         added = {KEY: _bytes(rows, _expression(rows, self.key, hidden))} if self.key else {}
         if self.payload:
@@ -95,7 +95,8 @@ class RecordShape:
         return rows.select("*", *values).drop(*hidden)
 
     def checked(self, rows: DataFrame, unit: str) -> DataFrame:
-        """Mark rows whose time, payload or size is invalid. Without dead letters, any bad row fails the query."""
+        """Return the rows with an error message on each whose event time, payload or size is invalid. Without a
+        dead-letter stream, evaluating an invalid row fails the Spark job."""
         if self.event_time:
             rows = _with_timestamps(rows)
         if not self.typed and not self.key:
@@ -111,7 +112,8 @@ class RecordShape:
         return rows.withColumn(name, F.when(F.isnull(PROBLEM), column(name)).otherwise(F.raise_error(message)))
 
     def for_sink(self, rows: DataFrame, stream: str, counts: Observation) -> tuple[DataFrame, dict[str, str]]:
-        """Return validated rows as the sink takes them, and its options. `counts` gets the totals `rows` and `bad`."""
+        """Return the DataFrame and write options to pass to the sink for these validated rows. The observation `counts`
+        receives the total (`rows`) and invalid (`bad`) row counts."""
         rows = rows.observe(counts, F.count(F.lit(1)).alias("rows"), F.count(PROBLEM).alias("bad"))
         bad = F.isnotnull(PROBLEM)
         if self.dead_letters:
@@ -132,7 +134,7 @@ class RecordShape:
         return rows.drop(*ORIGIN.names), {"rowMode": "typed", **options}
 
     def _size(self, rows: DataFrame) -> Column:
-        """Return the size of each record; a lower bound for typed and keyed ones, which the sink checks exactly."""
+        """Return an expression for each record's size in bytes. It is a lower bound for typed or keyed records."""
         stored = {KEY, *(data_columns(rows) if self.typed else [PAYLOAD])}
         sized = (
             each for each in rows.schema if each.name in stored and isinstance(each.dataType, StringType | BinaryType)

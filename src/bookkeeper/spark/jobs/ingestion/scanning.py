@@ -151,10 +151,8 @@ class Scanner:
         return found
 
     def with_dialect(self, surveys: Sequence[Survey]) -> Scanner:
-        """Return a scanner with the CSV escape character and JSON layout that the files' first lines prove.
-
-        Marks the JSON files that are not parsed line by line as unsplittable.
-        """
+        """Return a copy of this scanner that uses the CSV escape character and JSON layout detected in these files.
+        Also marks the JSON files that are not parsed line by line as unsplittable."""
         escapes = {each.layout.escape for each in surveys if isinstance(each.layout, CsvLayout)} | {self.escape}
         proved = escapes - {None}
         arrays = self.array_lines or any(each.layout is JsonLayout.ARRAY_LINES for each in surveys)
@@ -165,7 +163,8 @@ class Scanner:
         return decided
 
     def has_most_lines(self, file: SourceFile, other: SourceFile, least: int) -> bool:
-        """Return whether a file has over half of another's distinct lines, and at least `least` besides a header."""
+        """Return whether `file` contains over half of the distinct lines of `other`, which suggests that it is an
+        edited version. They must share at least `least` lines, not counting a header."""
         with suppress(JobError):  # the other file may be outside the source, and unreadable
             wanted = set(islice(self.line_checksums(other), COMPARED_LINES))
             kept = len(wanted.intersection(self.line_checksums(file)))
@@ -250,7 +249,8 @@ class Scanner:
         return names
 
     def escape_of(self, layout: CsvLayout, file: SourceFile) -> str:
-        """Return a CSV file's escape character. Without proof, a file named like Spark's output has Spark's."""
+        """Return a CSV file's escape character. If none was detected, assume a backslash for a file named like Spark's
+        output (`part-...`), and the quote character for any other file."""
         return layout.escape or self.escape or ("\\" if _SPARK_PART.fullmatch(file.name) else layout.dialect.quote)
 
     def is_document(self, layout: object) -> bool:
@@ -441,14 +441,14 @@ class Scanner:
 
 
 def _with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
-    """Add error messages to the column that says why each row is bad. A row keeps its first one."""
+    """Record error messages for invalid rows in the error column. A row that already has a message keeps it."""
     if not problems:
         return earlier
     return pa.array([found or problems.get(row) for row, found in enumerate(earlier.to_pylist())], pa.string())
 
 
 def _has_text(column: pa.Array) -> bool:
-    """Return whether a column of strings has more than spaces."""
+    """Return whether any string in a column contains something other than spaces."""
     return column.null_count < len(column) and any(each.strip() for each in column.drop_null().unique().to_pylist())
 
 
@@ -459,7 +459,7 @@ def _columns(schema: pa.Schema, names: Iterable[str]) -> list[pa.Field]:
 
 
 def _gathered(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Join small batches of one schema."""
+    """Concatenate consecutive small Arrow batches that have the same schema."""
     for _, alike in groupby(batches, lambda batch: batch.schema):
         while some := take(alike, BATCH_ROWS, BATCH_BYTES, pa.RecordBatch.get_total_buffer_size):
             yield from some if len(some) == 1 else pa.Table.from_batches(some).combine_chunks().to_batches()

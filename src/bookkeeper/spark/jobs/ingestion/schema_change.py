@@ -54,7 +54,8 @@ class SchemaChange:
     def check_conversion(
         self, spark: SparkSession, writing: Mapping[str, str], rows: DataFrame, streams: list[str]
     ) -> None:
-        """Check that a batch is valid and its new column types round no value in the stream. Raises `JobError`."""
+        """Before a stream's column types are changed, check that the incoming rows are valid and that the new types
+        would not round any value already stored. Raises `JobError`."""
         assert self.stored is not None
         assert self.converted is not None
         rows.write.format("noop").mode("append").save()
@@ -74,7 +75,7 @@ def _may_round(old: DataType, new: DataType) -> bool:
 
 
 def _without_new_fields(old: DataType, new: DataType) -> DataType:
-    """Return the new type without the fields that the old one lacks."""
+    """Return the column type `new` without the nested fields that are not in the column type `old`."""
     children = dict(new.fields)
     fields = tuple((name, _without_new_fields(kind, children[name])) for name, kind in old.fields)
     return DataType(old.name, fields) if fields else new

@@ -126,7 +126,7 @@ class Fingerprint:
 
 
 def whole_content(file: SourceFile, chunks: Iterable[bytes]) -> Prefix:
-    """Fingerprint a file whose rows are not lines."""
+    """Return the length and content hash of a file that is not read line by line, such as Parquet or ORC."""
     content = Fingerprint(file, b"\n")
     for chunk in chunks:
         content.add(chunk)
@@ -139,10 +139,11 @@ def line_checksums(block: bytes, separator: bytes | None, some: slice = slice(No
 
 
 class LineSurvey:
-    """Fingerprints a line-based file, and finds its split points and the ends of already stored prefixes."""
+    """Scans a line-based file to hash its content, find split points, and find where earlier ingests of it stopped."""
 
     def __init__(self, found: Survey, separator: bytes | None, probes: Probes, lengths: Collection[int]) -> None:
-        """Prepare to fill in `found`. `probes` and `lengths` give the lengths of prefixes that may be ingested."""
+        """Prepare a scan that stores its results in `found`. The file is also hashed up to each length in `probes` and
+        `lengths`, to detect whether it starts with content that is already ingested."""
         self._found, self._separator, self._probes, self._lengths = found, separator, probes, set(lengths)
         self._content, self._first, self._last = Fingerprint(found.file, separator), list[int](), list[int]()
         self._csv = found.layout if isinstance(found.layout, CsvLayout) else None
@@ -170,7 +171,7 @@ class LineSurvey:
         found.whole = Prefix(content.mark, content.digest(), lines, head)
 
     def _data(self, blocks: Iterable[bytes]) -> Iterator[bytes]:
-        """Fingerprint what precedes the data rows, and yield the rest."""
+        """Yield a file's blocks from its first data row on. A skipped CSV header still counts in the file's hash."""
         for block in blocks:
             head = block[: max(0, self._csv.offset - self._content.mark.offset)] if self._csv else b""
             if head:
@@ -201,7 +202,7 @@ class LineSurvey:
         return Resume(self._content.mark.offset + length, self._content.after(block[:start]), terminated)
 
     def _ends_row(self, block: bytes) -> bool:
-        """Return whether a block ends outside CSV quotes. After irregular quotes, every line end counts as such."""
+        """Return whether a block ends outside a quoted CSV field. Always true once the file's quoting is ambiguous."""
         if self._csv is not None and self._regular:
             dialect = self._csv.dialect
             quotes = regular_quotes(block, dialect, inside=self._inside)

@@ -54,7 +54,7 @@ class ScrubRange(NamedTuple):
     """The number of entries to read, which in a sample is less than the whole range."""
 
     def within(self, unlisted: Unlisted) -> list[tuple[str, int, int]]:
-        """Return the ranges of replicas that bookies do not list as stored, clipped to this range of entries."""
+        """Return the (bookie, first entry, last entry) ranges of missing replicas, clipped to this range."""
         found = unlisted.get(self.ledger_id, ())
         return [
             (bookie, max(first, self.first), min(last, self.last))
@@ -63,7 +63,7 @@ class ScrubRange(NamedTuple):
         ]
 
     def runs(self, seed: int, unlisted: Sequence[tuple[str, int, int]]) -> list[tuple[int, int]]:
-        """Return the entry ranges to scrub: all entries, or a random sample plus those that a bookie fails to list."""
+        """Return the entry ranges to verify: all, or a random sample plus those known to be missing (`unlisted`)."""
         if self.wanted == self.last - self.first + 1:
             return [(self.first, self.last)]
         rng = random.Random(f"{seed} {self.ledger_id} {self.first}")
@@ -103,7 +103,7 @@ class ScrubPlan:
 
 
 class VerifiedLedgers:
-    """The ledgers in which scrubs found no problem, with their last entry and ensembles' checksum. 24 bytes each."""
+    """A compact set of the ledgers that passed a scrub. A ledger that has changed since is no longer a member."""
 
     def __init__(self, ids: npt.NDArray[np.int64], last: npt.NDArray[np.int64], bookies: npt.NDArray[np.int64]) -> None:
         order = np.argsort(ids)
@@ -129,7 +129,7 @@ NONE_VERIFIED = VerifiedLedgers.of(())
 
 
 def ledger_version(metadata: LedgerMetadata, last: int) -> LedgerVersion:
-    """Return the id, `last` scrubbed entry and ensembles' checksum by which a later scrub sees if a ledger changed."""
+    """Summarise a ledger's last entry and ensembles, so that a later scrub can tell whether the ledger has changed."""
     return LedgerVersion(metadata.ledger_id, last, zlib.crc32(repr(sorted(metadata.ensembles.items())).encode()))
 
 

@@ -45,9 +45,9 @@ UNITS = pa.schema([("unit", pa.int64()), *((name, pa.int64()) for name in ScrubR
 
 
 class State:
-    """A state directory with a numbered subdirectory for each scrub. Raises `OptionError` for an unusable location.
+    """The directory that stores scrubs' progress and results, with a numbered subdirectory for each scrub.
 
-    With `rows_too`, the directory may hold the result files of a single scrub instead.
+    Raises `OptionError` if it is unusable. `rows_too` also accepts a plain directory of one scrub's result files.
     """
 
     def __init__(self, place: str, *, rows_too: bool = False) -> None:
@@ -106,7 +106,7 @@ class State:
 def clean_after(
     asked: Mapping[str, Any], before: VerifiedLedgers, ledgers: Sequence[LedgerVersion], bad: Sequence[int]
 ) -> VerifiedLedgers:
-    """Return the verified ledgers after a scrub of `ledgers` that found problems in the `bad` ones."""
+    """Return the set of verified ledgers, updated after a scrub of `ledgers` found problems in the ids `bad`."""
     all_entries = "sample_entries" not in asked and asked["entries"] == [0, None, repr(ALL)]
     everything = asked["ledgers"] == "all" and asked["where"] == repr(ALL) and not asked.keys() & {"sample", "since"}
     kept = NONE_VERIFIED if everything and all_entries else before
