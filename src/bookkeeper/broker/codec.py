@@ -20,7 +20,7 @@ from librt.strings import (
     write_i32_be,
     write_i64_be,
 )
-from mypy_extensions import i8, i16, i32, i64
+from mypy_extensions import i8, i16, i32, i64, u8
 
 BOOL: Final = 0
 INT8: Final = 1
@@ -286,10 +286,13 @@ class Encoder:
 
 def write_varint(out: BytesWriter, value: i64) -> None:
     """Append an unsigned varint."""
+    byte: u8  # mypyc inlines `append` only for this type
     while value > 127:
-        out.append(value & 127 | 128)
+        byte = int(value & 127 | 128)
+        out.append(byte)
         value >>= 7
-    out.append(value)
+    byte = int(value)
+    out.append(byte)
 
 
 def encode_frame(

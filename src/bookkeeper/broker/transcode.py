@@ -354,7 +354,7 @@ class RecordsBuilder:
         value_size: i64 = 1 if flags & _NULL else len(value) << 1
         size = _varint_size(time_delta) + _varint_size(offset_delta) + _varint_size(key_size) + _varint_size(value_size)
         write_varint(out, (1 + size + len(key) + len(value) + len(headers)) << 1)
-        out.append(0)
+        write_varint(out, 0)  # the attributes
         write_varint(out, time_delta)
         write_varint(out, offset_delta)
         write_varint(out, key_size)
