@@ -219,6 +219,14 @@ groups:
           summary: "{{ $labels.api }} requests keep failing on {{ $labels.instance }}"
           description: "Bookies are unavailable, or another writer holds a partition. See the broker's log."
 
+      - alert: BookKeeperTopicCompactionFails
+        expr: broker_uncleanable_partitions > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The broker {{ $labels.instance }} cannot compact some partitions"
+          description: "They keep growing. The broker's log names them and gives the reason."
+
       - alert: BookKeeperConsumerGroupStalled
         expr: count by (job, group, topic) (broker_group_lag > 0 unless max by (job, group, topic, partition) (changes(broker_group_committed_offset[5m])) > 0)
         for: 15m

@@ -381,6 +381,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: broker_uncleanable_partitions{job="bookkeeper",instance="k1"}
+        values: 0+0x4 1+0x19
+    alert_rule_test:
+      - {alertname: BookKeeperTopicCompactionFails, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperTopicCompactionFails
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: k1}
+            exp_annotations:
+              summary: "The broker k1 cannot compact some partitions"
+              description: "They keep growing. The broker's log names them and gives the reason."
+
+  - interval: 1m
+    input_series:
       - series: broker_log_end_offset{job="bookkeeper",instance="k1",topic="t",partition="0"}
         values: 10+10x20
       - series: broker_group_committed_offset{job="bookkeeper",instance="k2",group="g",topic="t",partition="0"}

@@ -13,7 +13,15 @@ from ..errors import BookKeeperError, LockError, NotOwnerError
 from ..streams.topics import Topic, TopicExistsError, TopicLimitError, TopicNotFoundError
 from ..streams.topics.acls import Operation
 from ..streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
-from ..streams.topics.configs import BOOLEANS, MAX_INT, NAMES, NUMBERS, checked_configs, default_configs, size_warning
+from ..streams.topics.configs import (
+    BOOLEANS,
+    MAX_INT,
+    NAMES,
+    NUMBERS,
+    checked_configs,
+    config_warnings,
+    default_configs,
+)
 from ..streams.topics.topic import OFFSETS_TOPIC, Configs, State, check_topic_name, is_topic_name
 from . import wire
 from .authorizer import CLUSTER, TOPIC, Access
@@ -230,7 +238,7 @@ class AdminApis:
                 dry_run=request.body["validate_only"],
                 replication_factor=factor if factor > 0 else None,
             )
-            _warn_about_size(topic)
+            _log_warnings(topic)
             await self._cluster.await_leaders([topic.name])
             if not request.access.allows(Operation.DESCRIBE_CONFIGS, TOPIC, name):
                 return {"topic_id": bytes.fromhex(topic.id)}
@@ -397,7 +405,7 @@ class AdminApis:
             message = "only topics can be configured this way: change a broker's settings and restart it"
             raise KafkaError(Code.INVALID_REQUEST, message)
         checked_configs(values)
-        _warn_about_size(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
+        _log_warnings(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
         await self._cluster.refresh()
 
 
@@ -417,8 +425,8 @@ def _resource_id(resource: _Resource) -> Message:
     return {"resource_type": resource["resource_type"], "resource_name": resource["resource_name"]}
 
 
-def _warn_about_size(topic: Topic) -> None:
-    if warning := size_warning(topic):
+def _log_warnings(topic: Topic) -> None:
+    for warning in config_warnings(topic):
         log.warning("%s", warning)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
 
@@ -29,7 +30,7 @@ from ..streams.topics import (
     read_groups,
 )
 from ..streams.topics.catalog import MAX_REPLICAS
-from ..streams.topics.configs import checked_configs, size_warning
+from ..streams.topics.configs import checked_configs, config_warnings
 from ..streams.topics.topic import check_topic_name
 from .options import JsonOption, grouped
 from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table, sure
@@ -76,7 +77,7 @@ def _report(topic: Topic, at: NamespaceOptions) -> None:
     size = f"topic {topic.name} in {at.namespace} has {counted(topic.partitions, 'partition')}"
     print_notice("; ".join(filter(None, [size, _configs_text(topic)])))
     _report_compaction(topic, at)
-    if warning := size_warning(topic):
+    for warning in config_warnings(topic):
         print_notice(warning)
 
 
@@ -243,6 +244,9 @@ def enable_compaction(
     if not (topics := at.run(choose)):
         print_notice(f"no topic in {target} waits for compaction to be enabled")
         return
+    for topic in topics:
+        for warning in config_warnings(replace(topic, compaction_enabled=True)):
+            print_notice(warning)
     listed = ", ".join(topic.name for topic in topics)
     if not force and not sure(f"Keep only the last record of each key in {listed} in {target}?"):
         fail("nothing was changed")

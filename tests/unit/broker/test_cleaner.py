@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from bookkeeper import Codec, StreamPolicy
+from bookkeeper import Codec, CompactionPolicy, StreamPolicy
 from bookkeeper.broker.appender import load_producers
 from bookkeeper.broker.errors import Code
 from bookkeeper.client.store import Calls
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.streams.topics import InvalidTopicConfigError, OldBrokerError
+from bookkeeper.streams.topics import InvalidTopicConfigError, OldBrokerError, Topic
+from bookkeeper.streams.topics.configs import config_warnings
 from tests.support.waiting import until
 
 from .rig import simulated
@@ -185,3 +186,33 @@ async def test_the_minimum_lag_cannot_exceed_the_maximum(k):
     assert (await k.create(min_compaction_lag_ms=2, max_compaction_lag_ms=1))["error_code"] == Code.INVALID_CONFIG
     await k.create(max_compaction_lag_ms=5)
     assert [await alter(k, 0, "min.compaction.lag.ms", lag) for lag in "65"] == [Code.INVALID_CONFIG, Code.NONE]
+
+
+@cleaning
+async def test_only_an_explicit_cleanup_policy_ends_the_compaction_of_an_existing_stream(k):
+    await k.ns.create("t")
+    await k.ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy()), "t")
+    for configs, expected in (({"retention_ms": 1000}, CompactionPolicy()), ({"cleanup_policy": "delete"}, None)):
+        await k.configure(**configs)
+        assert (await k.ns.policy("t")).compaction == expected
+
+
+@cleaning
+async def test_the_grace_period_can_be_changed_with_and_after_the_end_of_compaction(k):
+    await k.create(**EAGER, file_delete_delay_ms=10_000)
+    await put(k, "aa"), await asyncio.sleep(5)
+    for grace_ms, deleted in ((100_000, 0), (1000, 1)):
+        await k.configure(cleanup_policy="delete", file_delete_delay_ms=grace_ms)
+        await asyncio.sleep(15)
+        await k.ns.maintain()
+        assert cleaner(k).totals["deleted_ledgers"] == deleted
+
+
+def test_a_grace_period_that_endangers_backups_or_disks_gets_a_warning():
+    def warnings(configs):
+        topic = Topic("t", "", 1, (1,), configs | {"cleanup.policy": "compact"}, compaction_enabled=True)
+        return " ".join(config_warnings(topic))
+
+    assert warnings({}) == ""
+    assert "backup older than 60 s" in warnings({"file.delete.delay.ms": "60000"})
+    assert "24 times" in warnings({"max.compaction.lag.ms": "3600000"})

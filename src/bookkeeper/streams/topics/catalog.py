@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import compress, count, takewhile
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError
+from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
 from ...metadata.tree import Check, Node, Write
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
@@ -340,9 +340,26 @@ class Topics:
 
         await self.adopt([name])
         old_broker, may_compact = bool(await old_brokers(self._namespace)), True
+        planned = change(stored := await self.stored())[name]
+        if planned.compacts and not stored[name].compacts:
+            await self._check_compactable(planned)
         if not dry_run:
-            may_compact = change(await self.stored())[name].compacts and await self._prepare_compaction(name)
+            may_compact = planned.compacts and await self._prepare_compaction(name)
         return await self._run(name, change, dry_run)
+
+    async def _check_compactable(self, topic: Topic) -> None:
+        """Raise `InvalidTopicConfigError` if a partition cannot store keys, or has offloaded segments."""
+
+        async def check(stream: str) -> None:
+            if not await (settings := self._context.settings(stream)).keyed():
+                command = f"bookkeeper stream policy {stream} --codec kv1"
+                raise InvalidTopicConfigError(f"stream {stream} needs keys to be compacted: run `{command}`")
+            try:
+                await settings.check_compactable()
+            except Unsupported as error:
+                raise InvalidTopicConfigError(str(error)) from None
+
+        await gather_bounded(check, topic.streams, CONCURRENT_STREAMS)
 
     async def _prepare_compaction(self, name: str) -> bool:
         """Keep brokers of release 0.2.0 out. If one runs, return False, so that applications can still get a topic."""
@@ -370,7 +387,9 @@ class Topics:
                     raise InvalidTopicConfigError(f"topic {topic.name} does not request compaction: run `{command}`")
             return changed
 
-        if change(await self.stored()):
+        for planned in change(await self.stored()).values():
+            await self._check_compactable(planned)
+        if topics:
             await exclude_old_brokers(self._namespace, "compaction")
             await self.update(change)
         for topic in topics:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -79,7 +79,11 @@ NEWER_THAN_LEVEL_0 = frozenset({"remote.log.copy.disable", "remote.log.delete.on
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
 LAGS = "min.compaction.lag.ms", "max.compaction.lag.ms"
-COMPACTING = *LAGS, "min.cleanable.dirty.ratio", "delete.retention.ms", "file.delete.delay.ms"
+GRACE = "file.delete.delay.ms"
+COMPACTING = *LAGS, "min.cleanable.dirty.ratio", "delete.retention.ms", GRACE
+
+MANY_COPIES = 10
+"""A topic gets a warning if it can be rewritten more often than this before the replaced ledgers are deleted."""
 
 Settings = Mapping[str, Any]
 
@@ -126,11 +130,17 @@ def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
     return {name: value for name, value in {**old, **changes}.items() if value is not None or name in resettable}
 
 
-def size_warning(topic: Topic) -> str | None:
-    """Return a warning if `max.message.bytes` promises more than a record can hold."""
-    if (size := number(topic.configs, "max.message.bytes")) <= LARGEST_RECORD:
-        return None
-    return f"topic {topic.name} has max.message.bytes={size}, but a record above {LARGEST_RECORD} bytes is refused"
+def config_warnings(topic: Topic) -> Iterator[str]:
+    """Yield a warning for each valid configuration whose effect would surprise a user of Kafka."""
+    if (size := number(topic.configs, "max.message.bytes")) > LARGEST_RECORD:
+        yield f"topic {topic.name} has max.message.bytes={size}, but a record above {LARGEST_RECORD} bytes is refused"
+    with suppress(InvalidTopicConfigError):
+        if (policy := compaction_policy(topic)) is None:
+            return
+        if policy.grace < CompactionPolicy().grace:
+            yield f"a metadata backup older than {policy.grace:g} s ({GRACE}) cannot restore topic {topic.name}"
+        if policy.max_lag and (copies := policy.grace / max(policy.max_lag, MIN_ROLL_AGE)) > MANY_COPIES:
+            yield f"topic {topic.name} can use {copies:.0f} times its size on disk: raise {LAGS[1]} or lower {GRACE}"
 
 
 def number(configs: Configs, name: str) -> int:
@@ -160,7 +170,7 @@ def compaction_policy(topic: Topic) -> CompactionPolicy | None:
         max_lag=None if max_lag == MAX_LONG else max_lag / 1000,
         min_dirty_ratio=float(configs["min.cleanable.dirty.ratio"] or TEXTS["min.cleanable.dirty.ratio"][1]),
         delete_retention=number(configs, "delete.retention.ms") / 1000,
-        grace=number(configs, "file.delete.delay.ms") / 1000,
+        grace=number(configs, GRACE) / 1000,
     )
 
 
@@ -170,6 +180,7 @@ def with_compaction(topic: Topic, own: Settings) -> Settings:
         return own
     settings = {key: value for key, value in own.items() if key != policies.COMPACTION}
     with suppress(InvalidTopicConfigError):
+        settings[policies.LAST_GRACE] = number(checked_configs({GRACE: topic.configs.get(GRACE)}), GRACE) / 1000
         settings |= encode_policy(StreamPolicy(compaction=compaction_policy(topic)), {})
     return settings
 
@@ -179,10 +190,13 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
 
     - `model`: the settings whose retention is continued: `own`, or for a new partition those of partition 0.
     """
-    configs, policy, inherits = topic.configs, decode_policy(with_compaction(topic, own), topic.name), False
+    own = with_compaction(topic, own)
+    configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
     if RETENTION & configs.keys():
         before = None if _inherits(topic, model) else decode_policy(model, topic.name).retention
         policy, inherits = replace(policy, retention=_retention(topic, before)), before is None
+    if configs.get("cleanup.policy") and not topic.requests_compaction:
+        policy = replace(policy, compaction=None)  # also one that was set natively
     if ROLLING & configs.keys():
         roll_age = max(number(configs, "segment.ms") / 1000, MIN_ROLL_AGE)
         write = policy.write or default.write or WritePolicy()
