@@ -337,6 +337,7 @@ $(VENV)/.kafka: $(VENV)/.base
 bench-kafka: jdk setup $(VENV)/.kafka ## the broker and streams compared with Apache Kafka (JDK, Maven)
 	$(BIN)/python -m bench.kafka.protocol
 	$(BIN)/python -m bench.kafka.failover
+	$(BIN)/python -m bench.kafka.compaction
 	$(BIN)/python -m bench.kafka --json kafka.json --svg kafka.svg --table kafka.md
 
 .PHONY: bench-spark
