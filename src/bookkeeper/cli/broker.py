@@ -48,7 +48,7 @@ def broker(
 
     The broker keeps no local state. Start several on the same namespace to share its partitions and to fail over. It
     listens on loopback unless the setting listeners says otherwise, and is ready when it prints bootstrap.servers.
-    SIGTERM, SIGHUP and Ctrl-C hand its partitions over and stop it.
+    SIGTERM, SIGHUP and Ctrl-C hand its partitions over and stop it. A second signal stops it at once.
     """
     log_to_stderr(log_level, log_format)
     try:

@@ -56,6 +56,16 @@ def test_keys_and_headers_round_trip(stream, namespace):
     stream("append", "a", "--keys", "--key", "k", code=2)
 
 
+def test_tombstones_round_trip(stream, namespace):
+    lines = b"empty\t\ngone\n"
+    stream("append", "a", "--create", "--keys", "--tombstones", lines=lines)
+    assert (namespace.last("a").key, namespace.last("a").value) == (b"gone", None)
+    assert stream("read", "a", "--keys", "--tombstones").stdout_bytes == lines
+    plain = stream("read", "a", "--keys")
+    assert (plain.stdout_bytes, plain.stderr.count("--tombstones")) == (b"empty\t\ngone\t\n", 1)
+    stream("append", "a", "--tombstones", code=2)
+
+
 def test_relative_starts(stream):
     stream("append", "a", "--create", lines=b"1\n2\n3\n4\n")
     stream("truncate", "a", "1/0/1")

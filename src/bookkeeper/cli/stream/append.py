@@ -52,11 +52,16 @@ class KeyOptions:
     header: Annotated[
         list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="Add a header. Repeatable.")
     ] = None
+    tombstones: Annotated[
+        bool, typer.Option("--tombstones", help="With --keys, a line without a tab deletes that key.")
+    ] = False
 
     def encoder(self, raw: bool) -> Encoder | None:
         """Return a function that adds key and headers to a line, or None if unneeded. Exits on conflicting options."""
         if self.keys and (raw or self.key is not None):
             fail("--keys takes each key from its line, and cannot be combined with --key or --raw", EXIT_USAGE)
+        if self.tombstones and not self.keys:
+            fail("--tombstones needs --keys", EXIT_USAGE)
         headers: Headers = tuple((name, os.fsencode(value)) for name, value in pairs("--header", self.header))
         if not all(name.isprintable() for name, _ in headers):
             fail("a header's name must be printable UTF-8 text", EXIT_USAGE)
@@ -66,9 +71,12 @@ class KeyOptions:
             if not self.keys:
                 return encode_keyed(line, key, headers)
             own, tab, value = line.partition(b"\t")
-            if not tab:
-                raise BadInput("there is no tab between key and value; start the line with a tab for no key")
-            return encode_keyed(value, own or None, headers)
+            if not tab and not (self.tombstones and own):
+                raise BadInput(
+                    "there is no tab between key and value; start the line with a tab for no key, "
+                    "or pass --tombstones to delete the key"
+                )
+            return encode_keyed(value if tab else None, own or None, headers)
 
         return encode if self.keys or headers or key is not None else None
 

@@ -27,7 +27,7 @@ from ...streams.reading.starts import StartAt
 from ...streams.rows.values import to_json
 from ...streams.start_text import FORMS, Last, parse_start, resolved
 from ..options import grouped
-from ..output import EXIT_USAGE, activity, counted, fail
+from ..output import EXIT_USAGE, activity, counted, fail, print_notice
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName
 
@@ -43,6 +43,7 @@ SubscriberOption = Annotated[
 RawOption = Annotated[bool, typer.Option("--raw", help="Print the stored bytes, undecoded and without newlines.")]
 LinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per record, with all its fields.")]
 KeysOption = Annotated[bool, typer.Option("--keys", help="Print each record's key and a tab before its value.")]
+TombstonesOption = Annotated[bool, typer.Option("--tombstones", help="With --keys, print a deleted key without a tab.")]
 SkipOption = Annotated[bool, typer.Option("--skip-truncated", help="Skip truncated records instead of failing.")]
 LostOption = Annotated[
     bool, typer.Option("--skip-lost", help="Skip records that no bookie has any more, and list them on stderr.")
@@ -61,6 +62,7 @@ class ReadOptions:
     skip_truncated: SkipOption = False
     keys: KeysOption = False
     skip_lost: LostOption = False
+    tombstones: TombstonesOption = False
 
 
 @grouped
@@ -83,16 +85,18 @@ def _start(text: str) -> StartAt | Last | None:
         fail(str(error), EXIT_USAGE)
 
 
-def _format(raw: bool, as_json: bool, keys: bool) -> Callable[[Record], bytes]:
+def _format(raw: bool, as_json: bool, keys: bool, tombstones: bool) -> Callable[[Record], bytes]:
+    if tombstones and not keys:
+        fail("--tombstones needs --keys", EXIT_USAGE)
     if raw + as_json + keys > 1:
         fail("--keys, --raw and --json exclude each other", EXIT_USAGE)
-    return _json_line if as_json else _payload if raw else _keyed_line if keys else _line
+    return _json_line if as_json else _payload if raw else _keyed_format(tombstones) if keys else _line
 
 
 def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool) -> None:
     subscriber = options.subscriber
     start = _start(options.start or ("" if subscriber else "latest" if tail else "earliest"))
-    render = _format(options.raw, options.as_json, options.keys)
+    render = _format(options.raw, options.as_json, options.keys, options.tombstones)
 
     async def work(namespace: Namespace, _: Runtime) -> int:
         with stoppable() as stop:
@@ -158,8 +162,21 @@ def _line(record: Record) -> bytes:
     return (record.value or b"") + b"\n"
 
 
-def _keyed_line(record: Record) -> bytes:
-    return (record.key or b"") + b"\t" + _line(record)
+def _keyed_format(tombstones: bool) -> Callable[[Record], bytes]:
+    """Return the function that renders a record for `--keys`. It warns once if a deletion looks like a value."""
+    warned = False
+
+    def render(record: Record) -> bytes:
+        nonlocal warned
+        if record.key and record.value is None:
+            if tombstones:
+                return record.key + b"\n"
+            if not warned:
+                warned = True
+                print_notice("warning: deleted keys look like empty values; pass --tombstones to tell them apart")
+        return (record.key or b"") + b"\t" + _line(record)
+
+    return render
 
 
 def _json_line(record: Record) -> bytes:
