@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import re
+import urllib.error
 import urllib.request
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
@@ -82,7 +83,7 @@ def test_removed_values_leave_the_disks_after_the_grace_period():
         directory = Path(uri.removeprefix("sqlite://")).parent
         configs = EAGER | {"cleanup.policy": "compact", "delete.retention.ms": "0"}
         command("topic", "create", "t", "-u", uri, *(f"--config={name}={value}" for name, value in configs.items()))
-        produce(servers, "t", [(b"erased", b"confidential"), *updates, (b"erased", None)])
+        produce(servers, "t", [(b"erased", b"confidential"), (b"erased", None), *updates])
         wait_until(lambda: consume(servers, "t") == updates[-20:], "only the last values are left")
         assert command("stream", "read", "t/0", "-u", uri).split() == [value.decode() for _, value in updates[-20:]]
         wait_until(lambda: len(entry_logs()) > 4_000_000, "all records are flushed")
@@ -131,6 +132,7 @@ class Brokers:
             drafts |= await until(new_drafts, "a compaction to write a ledger")
             leader = (await read_brokers(self.namespace))[(await catalog.get(topics[0])).leaders[0]]
             await self.brokers[leader.address].kill()
+            drafts |= await unused_ledgers()  # it may have begun another meanwhile
         await self.start()
         await until(finished, "compaction to finish and leave no ledger behind", interval=1)
 
@@ -186,8 +188,13 @@ class Worker:
             assert self.process.running, self.process.output()
             data, headers = body and json.dumps(body).encode(), {"Content-Type": "application/json"}
             request = urllib.request.Request(self.url + path, data, headers, method=method)
-            with suppress(OSError), urllib.request.urlopen(request, timeout=PATIENCE) as response:
-                return [json.loads(response.read() or "null")]
+            with suppress(OSError):
+                try:
+                    with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+                        return [json.loads(response.read() or "null")]
+                except urllib.error.HTTPError as error:  # an earlier attempt may have taken effect
+                    if (method, error.code) == ("DELETE", 404) or b"already exists" in error.read():
+                        return [None]
 
         return (await until(lambda: asyncio.to_thread(attempt), f"{method} {path}"))[0]
 
