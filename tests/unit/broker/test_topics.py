@@ -81,10 +81,9 @@ async def test_configurations_change_only_the_policy_groups_that_they_name(k):
     assert await alter(k, 0, "segment.ms", "5000") is await alter(k, 0, "min.insync.replicas", "2") is Code.NONE
     policy = await k.ns.policy("t")
     assert (policy.retention, policy.write.roll_age, policy.codec) == (retention, 5, None)
-    assert await alter(k, 2, "cleanup.policy", "compact") is Code.INVALID_CONFIG  # the stream cannot store keys
-    await k.ns.context.settings("t").require_keyed()
     assert await alter(k, 2, "cleanup.policy", "compact") is await alter(k, 3, "cleanup.policy", "delete") is Code.NONE
     assert ((await k.topics.get("t")).compacted, (await k.ns.policy("t")).retention) == (True, RetentionPolicy())
+    assert not (await k.topics.get("t")).compacts  # the stream cannot store keys
     assert (
         await alter(k, 3, "cleanup.policy", "compact") is await alter(k, 2, "retention.ms", "1") is Code.INVALID_CONFIG
     )

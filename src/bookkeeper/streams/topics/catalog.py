@@ -342,8 +342,14 @@ class Topics:
         old_broker, may_compact = bool(await old_brokers(self._namespace)), True
         planned = change(stored := await self.stored())[name]
         if planned.compacts and not stored[name].compacts:
-            await self._check_compactable(planned)
-        if not dry_run:
+            try:
+                await self._check_compactable(planned)
+            except InvalidTopicConfigError as error:
+                if stored[name].compaction_enabled:
+                    raise
+                may_compact = False  # release 0.2.0 accepts the policy, and keeps every record
+                log.warning("topic %s will not be compacted: %s", name, error)
+        if may_compact and not dry_run:
             may_compact = planned.compacts and await self._prepare_compaction(name)
         return await self._run(name, change, dry_run)
 
