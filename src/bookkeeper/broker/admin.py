@@ -139,7 +139,8 @@ class AdminApis:
         return list(dict.fromkeys(names)), failed
 
     async def _discover(self, access: Access, names: list[str], create: bool, limit: int) -> dict[str, Code]:
-        """Serve existing streams of these names as topics, or auto-create topics. Return failed creations' codes."""
+        """Register existing streams with these names as topics, and with `create` create the topics that are still
+        missing. Return the error code of each topic that could not be created."""
         cluster = self._cluster
         valid = compress(names, await paced(is_topic_name, names))
         unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
@@ -208,7 +209,7 @@ class AdminApis:
     async def _for_each(
         self, items: Sequence[T], serve: Callable[[T], Awaitable[Message | None]], identify: Callable[[T], Message]
     ) -> list[Message]:
-        """Serve a request's topics or brokers concurrently. `identify` returns the response fields that name one."""
+        """Call `serve` concurrently for each topic or broker in an admin request, and return each result or error."""
         counts = Counter(await paced(lambda item: tuple(identify(item).values()), items))
 
         async def one(item: T) -> Message:
@@ -445,7 +446,7 @@ def _partitions_and_factor(wanted: wire.CreatableTopic) -> tuple[int, int]:
 
 
 def _assigned_factor(assignments: list[Sequence[int]]) -> int:
-    """Validate replica lists and return their replication factor. A broker may repeat, as in Metadata responses."""
+    """Validate the replica lists of a manual partition assignment, and return their replication factor."""
     factor = len(assignments[0])
     if not 1 <= factor <= MAX_REPLICAS or any(len(each) != factor or min(each) < 0 for each in assignments):
         message = f"each partition needs the same number of broker ids, from 1 to {MAX_REPLICAS}"

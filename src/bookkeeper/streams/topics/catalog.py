@@ -110,7 +110,7 @@ class Topics:
         return await self.find(await self.names())
 
     async def names(self) -> builtins.list[str]:
-        """Return the names that may be topics: those in the stored topic list, and the namespace's top-level names."""
+        """Return the candidate topic names: those of registered topics and the namespace's top-level stream names."""
         listing = await self._tree.children(self._namespace.path)
         return sorted(filter(is_topic_name, {*await self.stored(), *(listing.names if listing else ())}))
 
@@ -139,7 +139,8 @@ class Topics:
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
     ) -> tuple[dict[str, Topic], dict[str, Topic]]:
-        """Return the topics made from a stream that is gone or replaced, and the streams not yet listed as topics."""
+        """Compare the stored topic list with the streams of these names. Return two maps: the topics whose underlying
+        stream was deleted or replaced, and the topics that could be registered for existing streams."""
         stale: dict[str, Topic] = {}
         found: dict[str, Topic] = {}
         for start in range(0, len(names), NAMES_PER_TURN):
@@ -182,7 +183,8 @@ class Topics:
         return await self._update(change, dry_run, {})
 
     async def _update(self, change: Change, dry_run: bool, factors: Rows) -> Mapping[str, Topic]:
-        """Change the topic list by compare-and-set. Stores replication `factors` first; commits only if they remain."""
+        """Change the topic list by compare-and-set, and return it. The replication factors in `factors` are stored
+        first, so that a new topic is never visible without its factor."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
                 node = await self._tree.get(self.path, fresh=True)
@@ -210,9 +212,9 @@ class Topics:
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
 
     async def adopt(self, names: Sequence[str], limit: int = MAX_PARTITIONS) -> None:
-        """Register existing streams with these names as topics, and remove such adopted topics whose stream is gone.
+        """Register existing streams with these names as Kafka topics, and unregister those whose stream is gone.
 
-        - `limit`: add none while the record has this many adopted topics.
+        - `limit`: the maximum number of topics in the namespace that may be registered in this way.
         """
         stored = await self.stored()
         spare = max(limit - sum(topic.adopted for topic in stored.values()), 0)
@@ -224,7 +226,8 @@ class Topics:
             await self.update(lambda topics: {name: topic for name, topic in new.items() if name not in topics})
 
     async def _identified(self, topic: Topic) -> Topic | None:
-        """Give a topic made from existing streams an id, kept in the first to be deleted and restored with it."""
+        """Return a topic made from existing streams with its topic id set, or None if the first stream is gone. The id
+        derives from a random value in that stream's metadata, so it is deleted and restored with the stream."""
         path = self._context.logs.paths(topic.stream(0)).topic
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())
@@ -305,11 +308,12 @@ class Topics:
         return await self._run(name, change, dry_run)
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
-        """Set the number of replicas that brokers report. No quorum changes. Raises `InvalidTopicConfigError`."""
+        """Set the replication factor that brokers report to Kafka clients for a topic. This does not change the quorums
+        of its ledgers. Raises `InvalidTopicConfigError`."""
         await self._store_factors({topic.id: _checked_factor(factor)})
 
     async def _store_factors(self, declared: Rows) -> None:
-        """Store replication factors, and prune those of unlisted topics unless the list has changed meanwhile."""
+        """Store replication factors by topic id, and remove those of topics that are not in the topic list."""
         guard: builtins.list[Check] = []
 
         async def change(factors: Rows) -> Rows:
@@ -321,8 +325,9 @@ class Topics:
         await self.factors.update(change, guard)
 
     async def configure(self, name: str, changes: Callable[[Configs], Configs], *, dry_run: bool = False) -> Topic:
-        """Set a topic's configurations. `changes` maps its current ones to those to set or, with None, to reset.
+        """Change a topic's configurations, and return the updated topic.
 
+        The callback `changes` receives the current configurations and returns those to set; a value of None resets one.
         Raises `TopicNotFoundError`, `InvalidTopicConfigError`, `TopicLimitError`.
         """
 
@@ -447,7 +452,7 @@ class Topics:
         raise StreamConflictError(f"topic {name} has too many concurrent changes; try again")
 
     async def _check_unused(self, topic: Topic) -> None:
-        """Raise `TopicExistsError` if a partition that is not yet in service would take over a stream's records."""
+        """Raise `TopicExistsError` if the stream that a new partition would use already has records."""
         streams = [topic.stream(index) for index in range(topic.partitions, len(topic.leaders))]
 
         async def used(stream: str) -> bool:

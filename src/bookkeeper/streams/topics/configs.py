@@ -115,7 +115,8 @@ def _checked(name: str, given: str) -> str:
 
 
 def for_level_0(configs: Configs) -> dict[str, str | None]:
-    """Reset the configurations that release 0.2.0 lacks. Raises `InvalidTopicConfigError` if that changes a value."""
+    """Return topic configurations that brokers of release 0.2.0 can read, by resetting those that it does not know.
+    Raises `InvalidTopicConfigError` if one of those has a value other than its default."""
     for name in sorted(NEWER_THAN_LEVEL_0 & configs.keys()):
         if configs[name] not in (None, TEXTS[name][1]):
             raise InvalidTopicConfigError(
@@ -125,7 +126,7 @@ def for_level_0(configs: Configs) -> dict[str, str | None]:
 
 
 def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
-    """Return a topic's configurations after checked changes. One that is reset stays as None."""
+    """Return a topic's configurations with validated changes applied. A value of None marks one that was reset."""
     resettable = old.keys() - NEWER_THAN_LEVEL_0
     return {name: value for name, value in {**old, **changes}.items() if value is not None or name in resettable}
 
@@ -186,9 +187,10 @@ def with_compaction(topic: Topic, own: Settings) -> Settings:
 
 
 def configured_settings(topic: Topic, own: Settings, model: Settings, default: StreamPolicy) -> dict[str, Any]:
-    """Return a partition's stream settings. What the topic never configured stays as it is.
+    """Return a partition's stream settings, `own`, with the topic's retention and segment configurations applied.
 
-    - `model`: the settings whose retention is continued: `own`, or for a new partition those of partition 0.
+    Retention limits that the topic does not set come from the settings `model`. These are the partition's own, or those
+    of partition 0 for a new partition.
     """
     own = with_compaction(topic, own)
     configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
@@ -208,18 +210,18 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
 
 
 def _inherits(topic: Topic, settings: Settings) -> bool:
-    """Return whether a partition takes its unset retention limits from the namespace.
+    """Return whether a partition inherits from the namespace the retention limits that its topic does not set.
 
-    A renamed stream does not: it keeps its settings, but becomes another topic without their configurations.
+    A renamed stream keeps its stored limits instead, because it becomes a new topic without the old configurations.
     """
     group = settings.get(policies.RETENTION)
     return group is None or settings.get(INHERITING) == [topic.id, group]
 
 
 def _retention(topic: Topic, before: RetentionPolicy | None) -> RetentionPolicy | None:
-    """Return the retention policy that a topic's configurations imply.
+    """Convert a topic's Kafka retention configurations to a stream retention policy, or None if it sets none.
 
-    `before` is the stream's own policy, set natively or by release 0.2.0. It supplies the limits that are not named.
+    Limits that the topic does not set come from `before`, the policy already stored for the stream.
     """
     configs = topic.configs
     if topic.compacted:
@@ -248,7 +250,8 @@ def _limited(policy: RetentionPolicy, age: float | None, most: int | None, least
 
 
 def upgraded_settings(topic: Topic, own: Settings) -> Settings:
-    """Add the exact size limit to a partition's settings if release 0.2.0 stored `retention.bytes + segment.bytes`."""
+    """Return a partition's settings with a size limit from release 0.2.0 migrated. That release stored only
+    `retention.bytes + segment.bytes`, so the exact `retention.bytes` is added as `keep_bytes`."""
     retention, size = decode_policy(own, topic.name).retention, number(topic.configs, "retention.bytes")
     if retention is None or size in (-1, retention.keep_bytes) or topic.compacted:
         return own
