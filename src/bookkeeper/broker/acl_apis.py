@@ -78,7 +78,7 @@ class AclApis:
         return {"filter_results": [_SUCCESS | {"matching_acls": each} for each in matches]}
 
     async def _apply(self, access: Access, action: str, acls: Iterable[Acl]) -> None:
-        """Log who made a stored change, and put it into effect on this broker."""
+        """Log which principal created or deleted the given ACLs, and reload this broker's ACLs."""
         await paced(lambda acl: log.info("%r %s the ACL %s", access.principal, action, acl.labels()), acls)
         await self._authorizer.refresh()
 

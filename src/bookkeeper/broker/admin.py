@@ -139,8 +139,8 @@ class AdminApis:
         return list(dict.fromkeys(names)), failed
 
     async def _discover(self, access: Access, names: list[str], create: bool, limit: int) -> dict[str, Code]:
-        """Register existing streams with these names as topics, and with `create` create the topics that are still
-        missing. Return the error code of each topic that could not be created."""
+        """Make the topics that a client asks for available: register existing streams as topics and, if `create` is
+        set, create the missing ones. Return the error code of each topic that could not be created."""
         cluster = self._cluster
         valid = compress(names, await paced(is_topic_name, names))
         unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
@@ -291,7 +291,7 @@ class AdminApis:
         return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
 
     async def _deletion_denial(self, access: Access, name: str, by_id: bool) -> KafkaError | None:
-        """Return the error for a client that may not delete a topic. With Describe, it learns that there is none."""
+        """Return the error to send if the ACLs do not allow a client to delete a topic, or None if they do."""
         if access.allows(Operation.DELETE, CLUSTER):
             return None
         if not by_id and (denial := access.denial(Operation.DESCRIBE, TOPIC, name)):
@@ -401,7 +401,7 @@ class AdminApis:
     async def _alter(
         self, resource: _Resource, values: Configs, change: Callable[[Configs], Configs], dry_run: bool
     ) -> None:
-        """Validate the `values` that a request sets, then apply `change` to the topic's configurations."""
+        """Validate a request's new configuration `values`, then update the topic with the function `change`."""
         if resource["resource_type"] != _TOPIC_RESOURCE:
             message = "only topics can be configured this way: change a broker's settings and restart it"
             raise KafkaError(Code.INVALID_REQUEST, message)
@@ -411,7 +411,7 @@ class AdminApis:
 
 
 def _creation_denial(access: Access, name: str) -> KafkaError | None:
-    """Return the error for a client that may not create a topic. The permission on the cluster covers all topics."""
+    """Return an authorization error, or None if the client has the CREATE permission on the cluster or the topic."""
     return None if access.allows(Operation.CREATE, CLUSTER) else access.denial(Operation.CREATE, TOPIC, name)
 
 

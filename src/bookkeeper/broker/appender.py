@@ -51,7 +51,7 @@ Outcome = Callable[[int | KafkaError], None]
 
 @dataclass(slots=True)
 class _Append:
-    """The unstored records of a producer's batch, queued in the stream writer as a `packing.EncodedRecords`."""
+    """The part of a producer's batch that is waiting in the stream writer. Implements `packing.EncodedRecords`."""
 
     batch: ProducedBatch
     marker: Marker
@@ -102,10 +102,8 @@ class Appender:
         return len(self._accepted)
 
     def append(self, batch: ProducedBatch, done: Outcome) -> None:
-        """Deduplicate a batch and queue it in the stream writer, which must be open. Batches complete in order.
-
-        The caller must have checked with `refusal` that the batch suits the stream's codec and schema.
-        """
+        """Deduplicate a producer's batch and queue it in the stream writer, which must be open. Batches complete in
+        order. The caller must first call `refusal` to check the batch against the stream's codec and schema."""
         try:
             if self.writer.last_txid == END_TXID:
                 raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)
@@ -134,7 +132,7 @@ class Appender:
         self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
-        """Return an error if a batch does not suit the stream's codec and schema, as of when its writer opened."""
+        """Return the error to send if a produced batch does not fit the stream writer's codec or schema, else None."""
         stream, schema = self._log.name, self.writer.core.schema
         if not (self.writer.core.keyed or batch.summary.values_only):
             return KafkaError(
@@ -190,7 +188,7 @@ class Appender:
         return encoded
 
     def _envelop(self, body: bytes, count: int, codec: int) -> EncodedEntry:
-        """Make an entry of `count` user records. It has LZ4 if their producer or the stream's policy compresses."""
+        """Wrap `count` encoded records in a ledger entry, using LZ4 if the producer or stream asks for compression."""
         assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
         compression = Compression.LZ4 if codec else self.writer.core.policy.compression
         payload = encode_entry(body, compression, codec)
@@ -208,7 +206,7 @@ class Appender:
 
 
 def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
-    """Return a failed append's error, or None. REQUEST_TIMED_OUT tells clients that the batch may be stored."""
+    """Return an append's Kafka error, or None on success. REQUEST_TIMED_OUT means the batch may have been stored."""
     error = future.exception()
     return None if error is None else kafka_error(error, Code.REQUEST_TIMED_OUT)
 
@@ -216,8 +214,8 @@ def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
 async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
     """Rebuild the state of a partition's idempotent producers from the newest segment that a broker wrote.
 
-    All segments must be completed. If no state is found, the callback `forgotten` is told whether state may have been
-    deleted, and returns the highest producer id that could be affected.
+    All segments must be completed. If no state is found, `forgotten(may_have_been_deleted)` is called to get the
+    highest producer id whose state may be lost.
     """
     segments = partition_log.ledger_segments
     segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
@@ -237,7 +235,7 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
 
 
 async def _read_state(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-    """Read a segment's producer state, from its new ledger if compaction replaces the old one meanwhile."""
+    """Read a segment's producer state records, retrying if compaction replaces the segment's ledger meanwhile."""
     while True:
         try:
             return await _since_last_snapshot(partition_log, segment)

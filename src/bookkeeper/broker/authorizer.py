@@ -111,7 +111,7 @@ class AclIndex:
         return allowed & ~denied
 
     def may_write_some_topic(self, client: _Client) -> bool:
-        """Return whether a client may write to a topic of any name, existing or not."""
+        """Return whether the ACLs let a client write to at least one topic name, even if no such topic exists."""
         other = "\0"  # stands for a name, or the rest of one, that no ACL mentions
         acls = (acl for each in _with_wildcards(client) for acl in self._writers.get(each, ()))
         names = [other, *(acl.resource_name + other * (acl.pattern_type == PatternType.PREFIXED) for acl in acls)]

@@ -19,7 +19,7 @@ BATCH_BYTES = 128 << 10
 
 
 class ReadOptions(NamedTuple):
-    """How a fetch wants its batches."""
+    """The size limit, timestamp type and allowed compression of the record batches built for a Fetch response."""
 
     max_bytes: int
     """The limit on their size before compression, which also bounds the work of one read."""
@@ -62,11 +62,12 @@ class BatchCollector:
 
     @property
     def stored_share(self) -> float:
-        """The stored size of the entries so far, as a share of their decompressed size."""
+        """The compression ratio of the entries collected so far: stored size over decompressed size, at most 1."""
         return min(self._stored_bytes / self._body_bytes, 1.0) if self._body_bytes else 1.0
 
     def add_entries(self, entries: list[LedgerEntry]) -> int:
-        """Add user records up to the size limit, and return how many entries fit whole. Raises `CorruptEntryError`."""
+        """Collect the records of ledger entries for a Fetch response, up to its size limit. Return the number of
+        entries that were added completely. Raises `CorruptEntryError`."""
         for count, entry in enumerate(entries):
             try:
                 self._add_entry(entry)
@@ -92,7 +93,7 @@ class BatchCollector:
             self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
 
     def _add(self, body: bytes, codec: int = 0) -> None:
-        """Add an entry's records if they fit. Only a read's first entry is split, so few entries are parsed twice."""
+        """Add an entry's records to the fetch result if they fit. Only the first entry may be added in part."""
         records, options = self._records, self.options
         room = options.max_bytes - self._done_bytes - HEADER_SIZE
         if len(records.out) + len(body) > room and self.size:

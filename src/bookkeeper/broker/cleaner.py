@@ -41,7 +41,8 @@ class _Throttle:
         self._burst_end = 0.0
 
     async def pause(self, size: int) -> None:
-        """Rest after a step of `size` bytes. A late wake-up shows that the loop is busy, and earns several steps."""
+        """Sleep to pace compaction after it has processed `size` bytes. If a busy event loop prolongs the sleep,
+        briefly skip further sleeps so that compaction is not starved."""
         self._bytes += size
         if (started := self._now()) >= self._burst_end:
             seconds, self._bytes = max(self._bytes / self._rate, REST_SECONDS), 0
@@ -95,7 +96,7 @@ class Cleaner:
         return self._cluster.leads(topic, index) and self._cluster.topics[topic.name].configs == topic.configs
 
     async def _clean(self, topic: Topic, index: int, schedule: Schedule) -> float:
-        """Compact a partition if its policy says so. Return the seconds until time alone makes more work due."""
+        """Compact a partition if needed. Return the seconds until the next run is due, assuming no new writes."""
 
         async def in_force() -> bool:
             await self._cluster.refresh()
@@ -123,7 +124,8 @@ class Cleaner:
         return 0 if recheck else done.due_in
 
     async def _complete_foreign_segment(self, stream: Stream, topic: Topic, index: int) -> bool:
-        """Complete a dead writer's segment, which nobody would roll. Return whether another writer had one open."""
+        """Recover a segment that a dead writer left open, so that it can be compacted. Return whether any writer other
+        than this broker, dead or alive, had a segment open."""
         partition = self._partitions.open.get((topic.name, index))
         if partition is not None and partition.appender is not None:
             return False

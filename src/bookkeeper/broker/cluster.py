@@ -122,21 +122,21 @@ class Cluster:
         return self.leader_epoch.value
 
     def announced_epoch(self, leader: int) -> int:
-        """Return the leader epoch to report to clients for partitions led by this node. After a metadata restore, it is
-        -1 (unknown) if the node runs release 0.2.0."""
+        """Return the leader epoch to report to clients for the partitions of the broker with node id `leader`. Return
+        -1 (unknown) if the metadata was restored from a backup and that broker runs release 0.2.0."""
         node = self.brokers.get(leader)
         return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
 
     def check_epoch(self, epoch: int) -> None:
-        """Raise `KafkaError` if a client's leader epoch is newer or older than this broker's. An older one is accepted
-        as long as a broker of release 0.2.0 may have reported it."""
+        """Raise `KafkaError` if a client's leader epoch differs from this broker's. An older epoch is accepted while
+        the cluster may still include brokers of release 0.2.0, which can report outdated epochs."""
         if epoch > self.epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
         if 0 <= epoch < self.epoch and self._level:
             raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
     def leads(self, topic: Topic, partition: int) -> bool:
-        """Return whether this broker leads a partition of exactly this topic, not of a later one of the same name."""
+        """Return whether this broker leads a partition. Returns False if the topic has since been recreated."""
         now = self.topics.get(topic.name)
         exists = now is not None and now.id == topic.id and 0 <= partition < now.partitions
         return exists and now is not None and now.leaders[partition] == self.node_id and self.active
@@ -241,10 +241,8 @@ class Cluster:
         raise ConfigurationError("could not get a node id: set node.id")
 
     async def _claim_id(self, stored: Rows) -> Rows:
-        """Choose this broker's node id, and return the table of node ids by address with it added.
-
-        All running brokers are added too, because those of release 0.2.0 do not add themselves.
-        """
+        """Choose this broker's node id, and return the updated map from broker addresses to node ids. The map includes
+        all running brokers, because brokers of release 0.2.0 do not add themselves."""
         running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
         running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
         stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]
@@ -313,13 +311,11 @@ class Cluster:
 
 
 class ProducerIds:
-    """Issues producer ids from blocks that it reserves in the metadata store.
+    """Issues Kafka producer ids from blocks that it reserves in the metadata store.
 
-    A reused id would make new records look like duplicates. So a block starts above the stored counter, and also above
-    a value derived from the time, because a metadata restore sets the counter back.
-
-    A partition treats a producer as new if its id is above all ids whose state it may have dropped. So ids must grow
-    with the time of issue across brokers, and a block is used only briefly.
+    A reused id would make new records look like duplicates. A metadata restore can set the stored counter back, so each
+    block also starts above a value derived from the clock. Blocks expire quickly to keep ids increasing across brokers:
+    a partition recognises a new producer by an id higher than those of all producers that it may have forgotten.
     """
 
     def __init__(self, namespace: Namespace) -> None:
@@ -349,7 +345,7 @@ class ProducerIds:
         raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
 
     async def highest(self) -> int:
-        """Return an upper bound of all producer ids issued so far. This broker's later ids are above it."""
+        """Return an upper bound of all producer ids issued so far. This broker then issues only ids above the bound."""
         counter, _ = await self._read()
         self._next = max(self._next, counter)
         return counter - 1

@@ -161,7 +161,8 @@ class Connection(asyncio.Protocol):
                 self._abort("authentication", str(error))
 
     def _certificate_user(self, transport: asyncio.BaseTransport) -> str:
-        """Return the user that ACLs see on a listener without SASL. Raises `ValueError`."""
+        """Return the user name for ACL checks on a listener without SASL. It comes from the client's TLS certificate,
+        and is ANONYMOUS if there is no certificate or ACLs are disabled. Raises `ValueError`."""
         if self._listener.tls and self._service.authorizer.enabled:
             certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if certificate is not None:
@@ -169,7 +170,7 @@ class Connection(asyncio.Protocol):
         return ANONYMOUS
 
     def _log_in(self, user: str | None) -> None:
-        """Serve later requests as this user. None means that the SASL exchange is not complete."""
+        """Mark the connection as authenticated as `user`. Does nothing if `user` is None (SASL is unfinished)."""
         if user is not None:
             self._authenticated, self._access = True, Access(self._service.authorizer, user, self._host)
 
@@ -272,7 +273,7 @@ class Connection(asyncio.Protocol):
             (self._transport.resume_reading if reading else self._transport.pause_reading)()
 
     def _may_read(self) -> bool:
-        """Charge a large request's received bytes to the memory pool, and return whether reading may continue."""
+        """Reserve memory for the request bytes received so far, and return whether to keep reading the socket."""
         service, arrived = self._service, min(self._buffered, self._needed)
         if arrived < _SIZE_BYTES + SMALL_REQUEST:
             return self._buffered < _SIZE_BYTES + SMALL_REQUEST

@@ -98,7 +98,7 @@ class Coordinator:
             raise KafkaError(Code.NOT_COORDINATOR)
 
     async def confirm(self) -> None:
-        """Verify that the coordinator still owns its partition, so its groups are current. Raises `BookKeeperError`."""
+        """Raise `BookKeeperError` unless this coordinator still owns its partition of the offsets topic."""
         if (writer := self._writer) is not None:
             await writer.confirm_ownership()
         if writer is None or writer is not self._writer:
@@ -143,7 +143,7 @@ class Coordinator:
         return self.append(generation_change(group_id, generation))
 
     def append(self, change: Change) -> asyncio.Future[DLSN]:
-        """Apply a group change in memory and write it to the offsets topic. The future fails if it may be lost."""
+        """Apply a group change in memory, append it to the offsets topic, and return the future of that append."""
         apply_change(self.stored, change)
         self._latest = self._queue(encode_change(change))[-1]
         self._latest.add_done_callback(self._written)

@@ -1,8 +1,8 @@
-"""The leader epoch, which all partitions of a namespace share (spec broker §3.3).
+"""Maintains the Kafka leader epoch, which all partitions of a namespace share (spec broker §3.3).
 
-A record's epoch is the number of the block of ids that contains its ledger's id. An offset committed with a lower epoch
-than the records before it looks reused, and is set back. So the current epoch follows the ledger id counter: a broker
-raises it before it serves a record from a newer block, and stores it for the others.
+A record's epoch is the high bits of its ledger id. An offset committed with a lower epoch than the preceding records is
+taken to predate a metadata restore, and is rewound. So before a broker serves a record with a higher epoch, it raises
+the current epoch and stores the new value for the other brokers.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ class LeaderEpoch:
         self._reads_started = self._reads_done = 0
 
     def issued(self, ledger_id: int) -> int:
-        """Return the leader epoch of a ledger's records, and make it the current epoch if it is higher."""
+        """Return the leader epoch derived from a ledger id, and advance the broker's epoch to at least that value."""
         if (epoch := epoch_of(ledger_id)) > self.value:
             self.value = epoch
             self._raised.set()
         return epoch
 
     async def catch_up(self) -> None:
-        """Raise the leader epoch to that of the newest record any broker served. Concurrent calls share one read.
+        """Advance this broker's leader epoch to at least that of the newest record that any broker has served.
 
-        This gives up if the metadata store does not respond, so that groups can commit during a short outage.
+        Gives up if the metadata store does not respond, so that consumers can commit offsets during a short outage.
         """
         needed = self._reads_started + 1
         with suppress(MetadataError, TimeoutError):
@@ -53,8 +53,8 @@ class LeaderEpoch:
                     self._reads_done = self._reads_started
 
     async def synchronise(self) -> None:
-        """Synchronise this broker's leader epoch with the one in the metadata store. Both become the highest of their
-        two values and the epoch that a new ledger would have."""
+        """Advance this broker's leader epoch and the shared one in the metadata store to the same value. Epochs derive
+        from ledger ids, so the value is also at least the epoch of the next ledger id."""
 
         async def change(stored: Rows) -> Rows:
             self.value = max(self.value, stored.get("epoch", 0))
@@ -64,8 +64,8 @@ class LeaderEpoch:
         await self._table.update(change)
 
     async def publish(self) -> None:
-        """Wait until the leader epoch increases, then store it for the other brokers. The wait ends after
-        `CHECK_SECONDS`, because ledgers created by non-Kafka writers can also increase the epoch."""
+        """Wait until this broker increases the leader epoch, then store the epoch for other brokers to read. Waits at
+        most `CHECK_SECONDS`, because ledgers created by non-Kafka writers can also increase the epoch."""
         await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
         self._raised.clear()
         await self.synchronise()

@@ -110,7 +110,7 @@ def kafka_error(error: BaseException, default: Code) -> KafkaError:
 
 
 def transactions_refused() -> KafkaError:
-    """Return the error for a transactional request. Clients fail fast on its code, but retry most others."""
+    """Return the error that rejects Kafka transactions, with a code that makes clients fail instead of retrying."""
     return KafkaError(
         Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "this broker does not support transactions: unset transactional.id"
     )

@@ -70,10 +70,8 @@ class _Cursor:
 
 
 class _Fetch:
-    """Collects a Fetch response until there are `min_bytes`, a partition fails, or `max_wait_ms` have passed.
-
-    As in Kafka, only the first batch of a response may exceed a limit. It is from the first partition that has one.
-    """
+    """Collects a Fetch response until it has `min_bytes`, a partition fails, or `max_wait_ms` have passed. As in Kafka,
+    only the first batch of the response may exceed a size limit."""
 
     def __init__(self, shared: Shared, pool: Pool, traffic: Traffic, request: Request[wire.FetchRequest]) -> None:
         self._cache = shared.cache
@@ -129,7 +127,7 @@ class _Fetch:
             cursors = unread = [each for each in left if each not in tried]  # their batches left the cache meanwhile
 
     def _take_read(self, cursor: _Cursor) -> bool:
-        """Add a partition's newly read or cached batches to the response. Return whether it needs a bookie read."""
+        """Add a partition's available batches to the response. Return whether a read from bookies is still needed."""
         if cursor.read is not None and cursor.partition is not None:
             (batches, end), cursor.read = cursor.read, None
             self._reserve(-(size := sum(map(len, batches))))
@@ -162,7 +160,7 @@ class _Fetch:
         return min(cursor.capacity, self._capacity - self._reading, share)
 
     def _take_cached(self, cursor: _Cursor) -> bool:
-        """Add a partition's batches from the tail cache to the response. Return whether it needs a bookie read."""
+        """Add a partition's cached batches to the response. Return whether more must be read from the bookies."""
         partition = cursor.partition
         if partition is None or cursor.error is not None:
             return False

@@ -63,7 +63,7 @@ class Member:
 
 
 class Group:
-    """A consumer group's members and rebalance state. `store` appends a generation to the offsets topic."""
+    """A consumer group's members and rebalance state. The `store` callback saves the group to the offsets topic."""
 
     def __init__(
         self,
@@ -326,7 +326,8 @@ class Group:
             self._deadline.cancel()
 
     def _deadline_passed(self) -> None:
-        """Remove the members that hold up the rebalance. A static one may take its session timeout to rejoin."""
+        """Handle the rebalance timeout by removing the members that have not sent JoinGroup or SyncGroup in time.
+        Static members that have not rejoined are kept until their session expires."""
         preparing = self.state is GroupState.PREPARING
         for member in list(self.members.values()):
             if (member.joining is None and member.instance_id is None) if preparing else member.syncing is None:
@@ -410,7 +411,7 @@ class Group:
         return self._store(self._stored)
 
     def _store_id(self, member: Member) -> None:
-        """Put a static member's new id into the stored group metadata, or a new coordinator would fence it."""
+        """Persist a static member's new member id, so that a later coordinator does not fence the member."""
         members = self._stored.members
         for at, each in enumerate(members if member.instance_id is not None else ()):
             if each.instance_id == member.instance_id:

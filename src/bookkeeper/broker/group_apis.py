@@ -38,7 +38,7 @@ _Commits = dict[TopicPartition, wire.OffsetCommitRequestPartition]
 
 
 def _code(error: BookKeeperError) -> Code:
-    """Return the code for a failed group request. After a storage error, the client rediscovers the coordinator."""
+    """Return the Kafka error code for a failed group request. Storage errors become `NOT_COORDINATOR`."""
     return error.error_code if isinstance(error, KafkaError) else Code.NOT_COORDINATOR
 
 
@@ -187,9 +187,9 @@ class GroupApis:
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
     async def _moves_without_epoch(self, group_id: str, wanted: _Commits) -> bool:
-        """Return whether a commit changes an offset without giving a leader epoch.
+        """Return whether an OffsetCommit changes an offset without giving a leader epoch.
 
-        Such an offset gets this broker's epoch, and would be reset if the records before it had a higher one.
+        Such an offset gets the broker's epoch, which must be updated first: an outdated epoch causes an offset reset.
         """
         stored = (await self._coordinators.of(group_id)).stored.get(group_id, StoredGroup()).offsets
         return any(
@@ -267,10 +267,8 @@ class GroupApis:
         return (topic := self._topic(key)) is not None and topic.id == committed.topic_id
 
     async def _fetched_offset(self, key: TopicPartition, committed: CommittedOffset, with_epoch: bool) -> Message:
-        """Return one partition's OffsetFetch result. It has a leader epoch only if the commit had one.
-
-        Given an epoch, Java's consumer treats an offset past the end as a truncation, and skips to the end.
-        """
+        """Return one partition's OffsetFetch result. A leader epoch is included only if the consumer committed one,
+        because an epoch makes Java's consumer treat an offset past the log's end as truncation and skip to the end."""
         stream, epoch = self._cluster.topics[key[0]].stream(key[1]), self._cluster.epoch
         offset = await resume_offset(self._namespace, stream, committed, epoch)
         epoch = epoch if with_epoch else -1

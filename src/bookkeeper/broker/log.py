@@ -54,7 +54,7 @@ class _Archive:
 
 
 class ArchiveCursors:
-    """A broker's cursors in offloaded segments, by ledger id and next offset. Each holds a thread and a row group."""
+    """Keeps a few readers of offloaded segments open between fetches. Each holds a thread and a row group."""
 
     def __init__(self) -> None:
         self._cursors: OrderedDict[tuple[int, int], _Archive] = OrderedDict()
@@ -169,7 +169,7 @@ class Log:
             self._refreshed = self.ledger_segments
 
     async def _update(self, watched: Sequence[SegmentMetadata] | None = None) -> None:
-        """Compute the range of offsets from the segments that the watch has read, or else from a new listing."""
+        """Update the partition's segments and offset range from the list `watched`, or from the store if it is None."""
         history = (await self.load_stream()).history
         before, end = (self.loaded, self.start, self.segments[-2:]), self.end
         own = (await history.store.load()).segments if watched is None else watched
@@ -200,7 +200,7 @@ class Log:
             self._on_change()
 
     async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
-        """Read whether the stream stores keys, once per new segment: a new codec applies from a writer's next one."""
+        """Reload whether the stream's records have keys. Reads once per segment, as changes apply only to new ones."""
         if segments and segments[-1].ledger_id != self._codec_read_at:
             keyed = await self.stream.history.keyed()
             await self.stream.segments.check_identity()  # a renamed or deleted stream has taken its settings with it
@@ -260,10 +260,10 @@ class Log:
     # --- reading ---
 
     async def read(self, offset: int, options: ReadOptions) -> tuple[list[bytes], int]:
-        """Return at least one Kafka batch from an offset below the high watermark on, and the next offset to read.
+        """Read from `offset`, which must be below the high watermark. Return Kafka batches and the next offset to read.
 
-        An offset that compaction has removed gives the next record, or a batch without records if none follows.
-        Only a single record can exceed the size limit. Raises the errors of a stream reader.
+        Offsets removed by compaction are skipped. At least one batch is returned, even if it is empty. The result
+        exceeds the size limit only if it is a single record. Raises the errors of a stream reader.
         """
         segment = await self._segment_with(offset)
         while True:
@@ -344,7 +344,7 @@ class Log:
         self._ahead.note_end(ledger_id, batches.offset, entry)
 
     async def _find_entry(self, segment: SegmentMetadata, ledger_id: int, offset: int) -> tuple[int, bool]:
-        """Return the entry at which to start reading an offset, and whether another read has just ended there."""
+        """Return the id of the entry to read for an offset, and whether this read continues a recent one."""
         if (found := self._ahead.find_end(ledger_id, offset)) is not None:
             return found
         history, position = self.stream.history, offset - segment.sequence_id + 1
@@ -386,7 +386,7 @@ class Log:
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether records below offset `end` have vanished from a stream, even if a segment number was reused."""
+    """Return whether a stream has lost records below offset `end` since it had the segment list `earlier`."""
     if not segments:
         return end > 0
     if segments[-1].completed and segments[-1].sequence_id + segments[-1].records < end:

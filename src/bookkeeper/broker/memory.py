@@ -51,10 +51,8 @@ class Pool:
 
 
 class TailCache:
-    """The newest batches of all partitions, as their producers sent them.
-
-    Consumers at the end of a partition fetch from the first offset of a batch, so that is the key.
-    """
+    """Caches the most recently produced batches of all partitions, so that caught-up consumers need no bookie read.
+    Batches are keyed by partition and first offset, because such consumers fetch from the start of a batch."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

@@ -22,7 +22,7 @@ QUANTILE_WINDOW_SECONDS = 60.0
 
 @asynccontextmanager
 async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
-    """Listen on `metrics.address` while the block runs, and yield the address. Raises `ConfigurationError`."""
+    """Serve `/metrics` and `/ready` over HTTP, and yield the server's address. Raises `ConfigurationError`."""
     runtime, address = broker.runtime, broker.config.metrics_address
     windows, started_ms = Windows(runtime.now, QUANTILE_WINDOW_SECONDS), runtime.wall_ms()
 

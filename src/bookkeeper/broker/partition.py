@@ -97,7 +97,8 @@ async def close_writer(writer: StreamWriter) -> None:
 
 
 class Partition:
-    """Serves a partition as its leader until stopped. Calls `retire` if the partition's stream or records vanish."""
+    """Serves reads and writes of a partition that this broker leads. If the partition's stream or records disappear, it
+    calls the `retire` callback to be taken out of service."""
 
     def __init__(self, shared: Shared, topic: Topic, index: int, retire: Callable[[Partition, Code], None]) -> None:
         self.topic = topic
@@ -222,7 +223,7 @@ class Partition:
         self._writer_wanted.set()
 
     async def prefetch_writer(self) -> None:
-        """Open the stream's writer early, unless a non-Kafka client wrote its last segment. This starts no segment."""
+        """Open the stream's writer before a producer needs it, unless a non-Kafka client wrote the last segment."""
         with suppress(KafkaError):
             await self.ready()
             if self.appender is None and all(each.status & PRODUCER_STATE for each in self.log.ledger_segments[-1:]):
@@ -317,10 +318,8 @@ class Partition:
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
-        """Wait until the writer must be reopened because the stream's codec or schema has changed.
-
-        These settings are reloaded on demand, so that a batch is not rejected because of outdated ones.
-        """
+        """Wait until the writer must be reopened because the stream's record format or row schema has changed. The
+        settings are reloaded on demand, so that outdated settings do not cause a batch to be rejected."""
         settings, writer = self.log.stream.settings, appender.writer
         while True:
             await self._settings_wanted.wait()
@@ -354,7 +353,8 @@ class Partition:
         return self.log.end
 
     async def find_time(self, time_ms: int | None) -> tuple[int, int] | None:
-        """Return the offset and timestamp of the first record at or after a time; with None, of the latest record."""
+        """Return the offset and timestamp of the first record at or after `time_ms`, or None if there is none. If
+        `time_ms` is None, find the record with the highest timestamp."""
         await self.ready()
         flushed = 0 if self.appender is None else await self.appender.writer.flush()
         await self.log.refresh()
@@ -365,7 +365,7 @@ class Partition:
         return await seek.find_offset_at_latest_time(history, segments, last_txid)
 
     async def size(self) -> int:
-        """Return the bytes in one copy of the partition's ledgers, without a non-Kafka writer's open segment."""
+        """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
         ledgers = self._shared.namespace.context.ledgers

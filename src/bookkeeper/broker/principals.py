@@ -36,14 +36,14 @@ def subject_name(certificate: bytes) -> str:
 
 
 def _encoded_value(name: bytes) -> bytes:
-    """Return the value in a DER name of one attribute: SEQUENCE { SET { SEQUENCE { identifier, value } } }."""
+    """Extract the attribute's value, still DER-encoded, from an X.509 name that has a single attribute."""
     for _ in range(3):
         name = name[2 + max(name[1] - 0x80, 0) :]
     return name[2 + name[1] :]
 
 
 class MappingRules:
-    """The setting `ssl.principal.mapping.rules`, which shortens subjects. Raises `ConfigurationError` if invalid."""
+    """Maps certificate subjects to user names by `ssl.principal.mapping.rules`. Raises `ConfigurationError`."""
 
     def __init__(self, text: str) -> None:
         self._rules: list[tuple[re.Pattern[str], str, str]] = []
@@ -61,7 +61,7 @@ class MappingRules:
             raise ConfigurationError(f"ssl.principal.mapping.rules is invalid at {text!r}: {error}") from None
 
     def user(self, subject: str) -> str:
-        """Apply the first rule that matches the entire subject. Raises `ValueError` if none does."""
+        """Return the user name for a TLS certificate's subject by the first matching rule, or raise `ValueError`."""
         for pattern, replacement, case in self._rules:
             if pattern.fullmatch(subject):
                 name = pattern.sub(partial(_expand, replacement), subject)

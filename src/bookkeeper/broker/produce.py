@@ -67,7 +67,8 @@ class ProducerApis:
         self._work = 0
 
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
-        """Handle Produce. For a large request, return a continuation to await before starting the next request."""
+        """Handle Produce. If the request is large, return an async function that processes the rest of it, which the
+        caller must await before starting the connection's next request."""
         turns = self._turns(_Produce(request, reply))
         return partial(self._take_turns, turns) if next(turns, False) else None
 

@@ -67,9 +67,9 @@ class _Producer(NamedTuple):
 class ProducerTable:
     """The epochs and recent sequence numbers of one partition's idempotent producers, least recently used first.
 
-    `forgotten` is the highest id whose state may have been dropped. A higher id that is not in the table has never
-    written here, so its first batch must have sequence number 0. Otherwise a retry of that batch could follow its
-    successor. Producer ids mostly grow with time, so this holds for nearly every new producer.
+    `forgotten` is the highest producer id whose state may have been dropped. An unknown producer with a higher id, as
+    nearly every new producer has, has never written to the partition. It must start at sequence number 0, or a retry of
+    its first batch could be stored after its second.
     """
 
     def __init__(self, forgotten: int) -> None:
@@ -80,9 +80,9 @@ class ProducerTable:
         return len(self._producers)
 
     def stored_records(self, producer_id: int, epoch: int, sequence: int, size: int) -> tuple[int, int]:
-        """Return how many records of a batch are already stored, and the offset of the first or -1.
+        """Detect a retried batch: return how many of its records are already stored, and their base offset or -1.
 
-        Raises `KafkaError` unless the remaining records are the producer's next ones.
+        Raises `KafkaError` if the producer's epoch is outdated or the batch is out of sequence.
         """
         producer = self._producers.get(producer_id)
         if producer is None and producer_id <= self._forgotten:

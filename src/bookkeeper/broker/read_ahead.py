@@ -37,7 +37,7 @@ EntryKey = tuple[int, int]
 
 @dataclass(slots=True)
 class _Chunk:
-    """Consecutive entries, and the bytes that they are charged to the pool."""
+    """Consecutive prefetched ledger entries, with the number of bytes reserved for them in the memory pool."""
 
     entries: list[LedgerEntry]
     size: int
@@ -58,13 +58,14 @@ class ReadAhead:
         """The stored bytes per decompressed byte in the last read, by which the next one is sized."""
 
     def note_end(self, ledger_id: int, offset: int, entry: int) -> None:
-        """Record that a read ended before an offset, which is in `entry` or a later one."""
+        """Remember where a read ended, so that a later fetch from Kafka offset `offset` can start at entry `entry`."""
         self._ends[ledger_id, offset] = entry, self._runtime.now()
         if len(self._ends) > MAX_READ_ENDS:
             self._ends.popitem(last=False)
 
     def find_end(self, ledger_id: int, offset: int) -> tuple[int, bool] | None:
-        """If a read ended before this offset, return its next entry and whether it was recent enough to read ahead."""
+        """Look up an earlier read that stopped just before `offset`, or return None. The result is the entry id at
+        which to continue, and whether that read was recent enough to justify reading ahead."""
         end = self._ends.get((ledger_id, offset))
         return None if end is None else (end[0], self._runtime.now() - end[1] < SEQUENTIAL_SECONDS)
 
@@ -74,20 +75,20 @@ class ReadAhead:
             self._remove(key)
 
     async def take(self, key: EntryKey) -> list[LedgerEntry]:
-        """Remove and return the entries that start at `key`, if there are any. Waits if they are being read."""
+        """Remove and return any prefetched entries that start at a (ledger id, entry id), awaiting a pending read."""
         if key in self._reading:
             await asyncio.wait([self._reading[key]])
         return self._remove(key)
 
     def keep(self, key: EntryKey, entries: list[LedgerEntry]) -> None:
-        """Hold entries that start at `key` for a later fetch, if there is room."""
+        """Cache entries for a later fetch if there is room. `key` is the first entry's ledger id and entry id."""
         size = sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD * len(entries)
         if entries and key not in self._chunks and self._has_room(size):
             self._pool.take(size)
             self._chunks[key] = _Chunk(entries, size, self._runtime.call_later(KEEP_SECONDS, self._remove, key))
 
     def start(self, key: EntryKey, size: int, read: Callable[[], Awaitable[list[LedgerEntry]]]) -> None:
-        """Read about `size` bytes of entries from `key` on in the background, unless they are held or do not fit."""
+        """Start prefetching entries at a (ledger id, entry id), unless already requested or memory is short."""
         if key in self._chunks or key in self._reading or not self._has_room(size):
             return
         entries: list[LedgerEntry] = []

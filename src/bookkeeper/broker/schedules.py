@@ -15,7 +15,7 @@ from .cluster import Cluster
 
 
 class Schedule:
-    """Repeats a job for one partition after a failure, at a time that the job names, or when its inputs change."""
+    """Reruns a partition's background job when it has failed, its requested delay has passed, or its inputs change."""
 
     def __init__(self, runtime: Runtime, tasks: TaskScope) -> None:
         self._runtime = runtime
@@ -26,9 +26,9 @@ class Schedule:
         """The metadata watches by name. Each task ends at the next change, or when its watch fails."""
 
     async def run_if_due(self, inputs: object, job: Callable[[], Awaitable[float]]) -> None:
-        """Run `job`, which returns the seconds until it is due again, unless nothing has changed since its last run.
+        """Run `job` if it is due, or if `inputs` or any watched metadata has changed since the job last ran.
 
-        - `inputs`: what the job depends on, apart from time and the records that it watches.
+        `job` returns the seconds until it is due again. `inputs` holds any other values that the job depends on.
         """
         unchanged = {name: watch for name, watch in self._watches.items() if not watch.done()}
         if (inputs, unchanged) != (self._inputs, self._watches) or self._runtime.now() >= self._due:
@@ -36,7 +36,8 @@ class Schedule:
             self._due = self._runtime.now() + await job()
 
     async def watch(self, name: str, states: AsyncGenerator[object, None]) -> None:
-        """Start a watch that triggers the next run, unless it exists, and wait until it is active."""
+        """Start a metadata watch that reruns the scheduled job on a change, and wait until the watch is active. Does
+        nothing if a watch called `name` already exists."""
         started = asyncio.Event()
 
         async def watch() -> None:
@@ -57,7 +58,7 @@ class Schedule:
 
 
 class Schedules:
-    """One job's schedules for the partitions that this broker leads. Their watches run in `tasks`."""
+    """Tracks when a background job, such as retention, is next due for each partition that this broker leads."""
 
     def __init__(self, runtime: Runtime, cluster: Cluster, tasks: TaskScope) -> None:
         self._runtime = runtime
@@ -66,7 +67,7 @@ class Schedules:
         self._schedules: dict[tuple[str, int], Schedule] = {}
 
     def select(self, topics: Iterable[Topic]) -> list[tuple[Topic, int, Schedule]]:
-        """Return each led partition of these topics with its schedule, and drop all other schedules."""
+        """Return (topic, index, schedule) for each partition of `topics` led by this broker; cancel other schedules."""
         old = self._schedules
         selected = [
             (topic, index, old.get((topic.id, index)) or Schedule(self._runtime, self._tasks))

@@ -61,7 +61,7 @@ class AclOptions:
             fail(f"there is no operation {error}: use {_labels(Operation)}", EXIT_USAGE)
 
     def resources(self, pattern: PatternType) -> list[tuple[ResourceType, str, PatternType]]:
-        """Return the named resources. `pattern` is their pattern type without --prefixed."""
+        """Return the (type, name, pattern type) of each resource in the options. --prefixed overrides `pattern`."""
         named = [(ResourceType.TOPIC, name) for name in self.topic or ()]
         named += [(ResourceType.GROUP, name) for name in self.group or ()]
         found = [(kind, name, PatternType.PREFIXED if self.prefixed else pattern) for kind, name in named]

@@ -33,7 +33,7 @@ CHUNK_BYTES = 256 * 1024
 
 
 class BadInput(BookKeeperError):
-    """A line or file cannot be stored as an entry. The input before it is stored."""
+    """An input line or file cannot be stored as a ledger entry. All earlier input has been stored."""
 
 
 class EntryWriter(Protocol):
@@ -205,7 +205,7 @@ class _Window:
         self._futures: deque[asyncio.Future[int]] = deque()
 
     async def append(self, entry: bytes, where: str) -> None:
-        """Append once few enough appends are in flight. Raises `BadInput` if the writer rejects the entry."""
+        """Wait for room in the window of in-flight appends, then send an entry. Raises `BadInput` if it is invalid."""
         futures = self._futures
         if len(futures) >= APPEND_WINDOW:
             await asyncio.wait([futures[APPEND_WINDOW // 2]])

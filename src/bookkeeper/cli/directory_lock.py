@@ -18,7 +18,8 @@ from ..errors import BookieError
 
 @contextmanager
 def exclusive(config: ServerConfiguration) -> Iterator[None]:
-    """Lock a bookie's files for a command, which must then check that the bookie is down. Raises `BookieError`."""
+    """Keep a bookie from starting while a command changes its files. The caller must still check that the bookie is not
+    already running. Raises `BookieError`."""
     with ExitStack() as stack:
         _lock(stack, config, fcntl.LOCK_EX)
         yield
@@ -26,7 +27,7 @@ def exclusive(config: ServerConfiguration) -> Iterator[None]:
 
 @contextmanager
 def starting(config: ServerConfiguration) -> Iterator[None]:
-    """Keep commands from changing a bookie's files while it opens its index and registers. Raises `BookieError`.
+    """Lock a bookie's directories during startup, so that offline commands cannot change them. Raises `BookieError`.
 
     A running bookie does not keep the lock, because the open directory would prevent unmounting a failed disk.
     """

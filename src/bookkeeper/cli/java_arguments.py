@@ -13,7 +13,7 @@ def translate(command: str, arguments: list[str]) -> list[str]:
 
 
 def _join_directories(arguments: list[str]) -> list[str]:
-    """Join directory lists with commas: `-l a b` becomes `-l a,b`."""
+    """Rewrite the directory lists of Java-style arguments as comma-separated values: `-l a b` becomes `-l a,b`."""
     joined: list[str] = []
     for argument in arguments:
         if len(joined) > 1 and joined[-2] in _DIRECTORY_LISTS and not argument.startswith("-"):

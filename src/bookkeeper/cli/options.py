@@ -62,7 +62,7 @@ class PasswordOptions:
 def duration_option(
     *flags: str, unit: str = "s", whole: bool = False, min: float = 0, max: float = math.inf, **options: Any
 ) -> Any:
-    """Declare an option that takes a number of `unit`, or a duration such as `5m`. `whole`: refuse fractions."""
+    """Declare a CLI option that takes a duration such as `5m`, or a plain number, and gives its value in `unit`."""
 
     def parse(text: str) -> float:
         value = round(parse_duration(text, default_unit=unit) / parse_duration(f"1{unit}"), 9)

@@ -102,7 +102,7 @@ def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
 
 
 def text_of(error: BaseException) -> str:
-    """Return an error's message, with the file name of an `OSError`, or its class name if it has none."""
+    """Return an error's message for display, or its class name if the message is empty."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error) or type(error).__name__
@@ -158,7 +158,7 @@ def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequen
 
 
 def one_line(text: str) -> str:
-    """Escape all control characters, so that a name from a user cannot start a line."""
+    """Escape all control characters, including newlines, so that user-supplied text prints on a single line."""
     return printable(text).replace("\n", r"\n").replace("\t", r"\t")
 
 

@@ -180,7 +180,7 @@ def _field_default(field: FieldInfo) -> str:
 
 
 def descriptions(kind: type[Settings]) -> dict[str, str]:
-    """Return the docstrings of the settings that this class itself declares."""
+    """Return the docstring of each setting of the class `kind`, by name. Inherited settings are omitted."""
     (definition,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(definition, ast.ClassDef)
     found = {}

@@ -69,7 +69,7 @@ class Sources:
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
-        """Return the names of the file's cluster, address and directory settings that the environment overrides."""
+        """Return the cluster, address and directory keys for which environment variables override the settings file."""
         aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]
@@ -154,7 +154,7 @@ class ClusterOptions:
         return address
 
     def _redirected(self) -> bool:
-        """Return whether BK_* variables replace the cluster that `--conf` on the command line names."""
+        """Return whether BK_* environment variables select a different cluster than the `--conf` file does."""
         if self.uri or not self.conf:
             return False
         named = _address_in(self.sources.file)

@@ -51,7 +51,7 @@ ConfigOption = Annotated[
 
 
 def _parsed(name: str, given: list[str] | None, reset: list[str] | None = None) -> dict[str, str | None]:
-    """Check a topic's name and configurations before anything is changed."""
+    """Validate a topic name and its KEY=VALUE configs, and return the configs. Keys in `reset` map to None."""
     configs: dict[str, str | None] = dict.fromkeys(reset or ())
     for text in given or ():
         key, equals, value = text.partition("=")
@@ -138,7 +138,8 @@ def list_topics(at: NamespaceOptions, as_json: JsonOption = False) -> None:
 
 
 def _offline(topic: Topic, brokers: Mapping[int, Node]) -> list[int]:
-    """Return a topic's partitions without a live leader. A plain stream needs none until a Kafka client uses it."""
+    """Return a topic's partitions that lack a live leader. While brokers are running, a stream that no Kafka client has
+    used yet does not count as offline."""
     return topic.offline(brokers) if topic.id or not brokers else []
 
 

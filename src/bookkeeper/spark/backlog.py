@@ -32,7 +32,7 @@ class BacklogListener(listener.StreamingQueryListener):
 
     @property
     def backlog(self) -> dict[str, dict[str, int]]:
-        """Unread records by the name or id of each running query, and by stream."""
+        """The unread record counts of the running queries, as `{query name or id: {stream: count}}`."""
         return dict(self._queries.copy().values())
 
     @property

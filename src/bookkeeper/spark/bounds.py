@@ -29,7 +29,7 @@ class Bounds:
         return Bounds(self.least, self.greatest, among if self.among is None else among & self.among)
 
     def pieces(self, first: int, last: int) -> list[tuple[int, int]]:
-        """Return the members from `first` to `last` as ascending, inclusive ranges of consecutive integers."""
+        """Return the integers from `first` to `last` that these bounds allow, as ascending, inclusive ranges."""
         first, last = max(first, self.least), min(last, self.greatest)
         if self.among is None:
             return [(first, last)] if first <= last else []

@@ -37,7 +37,7 @@ class ReplicaError(BookKeeperError):
 
 
 class DataLossError(ReplicaError):
-    """Every replica responded, and none has a good copy."""
+    """An entry is lost: every bookie that should store it responded, and none has an intact copy."""
 
     summary = "no replica has a good copy"
 
@@ -61,11 +61,11 @@ class StreamLossError(BookKeeperError):
 
 
 class SourceChangedError(BookKeeperError):
-    """With `failOnSourceChange`: a stream of a running query has other columns, or was overwritten."""
+    """A running query's source stream changed its schema or was overwritten, and `failOnSourceChange` is set."""
 
 
 class ExportError(BookKeeperError):
-    """The output holds other data, or the export failed verification."""
+    """An export conflicts with the contents of its output directory, or the exported files failed verification."""
 
 
 class JobError(BookKeeperError):

@@ -80,7 +80,7 @@ ALL_LEDGERS = Selection(everything=True)
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """The validated options for reading ledgers, in bytes and seconds. `repr` omits passwords and client settings."""
+    """The validated options for reading ledgers. Sizes are in bytes and times in seconds. `repr` omits secrets."""
 
     uri: str
     selection: Selection
@@ -219,7 +219,8 @@ def client_settings(given: OptionValues) -> dict[str, str]:
 
 
 def _passwords(given: OptionValues) -> tuple[tuple[tuple[Selection, bytes], ...], bool]:
-    """Return the passwords of specific ledgers, and whether to use those in the metadata. Errors show no password."""
+    """Parse the `passwords` option. Return its (ledger selection, password) pairs, and whether it says to take
+    passwords from ledger metadata instead. Error messages never include a password."""
     if "password" in given and "passwordFile" in given:
         raise OptionError("set either password or passwordFile")
     text = given["passwords"].strip()

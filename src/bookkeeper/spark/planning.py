@@ -83,10 +83,11 @@ async def plan_read(
 ) -> Plan:
     """Determine which entries of which ledgers a read covers, and split them into Spark partitions.
 
-    - `already`: ledgers that were read up to an entry before, or (None) to their end.
-    - `keep_snapshots`: pass False to save memory with very many ledgers.
+    - `already`: maps a ledger id to the last entry id to skip as already read, or to None to skip the whole ledger.
+    - `keep_snapshots`: pass False to omit the per-ledger details from the plan, which saves memory.
 
-    Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError`, and what opening a ledger raises."""
+    Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError`, and any error of opening a ledger.
+    """
     greatest = MAX_LEDGER_ID if options.entries_to is None else options.entries_to
     entries = options.where.entries.within(options.entries_from, greatest)
     snapshots: list[Snapshot] = []
@@ -170,7 +171,7 @@ def fits(metadata: LedgerMetadata, selection: Selection) -> bool:
 
 
 async def closed_metadata(bk: BookKeeper, ledger_id: int) -> LedgerMetadata:
-    """Return the metadata of a ledger that should be closed. Any other state may be stale, and is read again."""
+    """Return the metadata of a ledger known to be closed, rereading it if a stale copy shows the ledger as unclosed."""
     metadata = await bk.get_ledger_metadata(ledger_id)
     return metadata if metadata.closed else await bk.get_ledger_metadata(ledger_id, fresh=True)
 
@@ -256,10 +257,8 @@ def into_partitions(
 
 
 def split(piece: EntryRange, target: int, share: int | None = None, least: int = 1) -> list[EntryRange]:
-    """Split an entry range into `least` or more equal parts of about `target` bytes.
-
-    Only a part that is a single entry may exceed `share` bytes.
-    """
+    """Split an entry range into equal parts of about `target` bytes. As far as whole entries allow, there are at least
+    `least` parts, and none exceeds `share` bytes."""
     count = piece.entries
     parts = max(least, round(piece.bytes / target))
     if share is not None:

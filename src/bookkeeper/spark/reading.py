@@ -85,7 +85,7 @@ class _Ledger:
         self.bad.setdefault(entry_id, {})[bookie] = None
 
     def take_bad(self, first: int, last: int) -> Copies:
-        """Remove and return the damaged copies recorded for the entries `first` to `last`."""
+        """Remove and return what this read has recorded about damaged replicas of the entries `first` to `last`."""
         if not self.bad:
             return {}
         return {entry: self.bad.pop(entry) for entry in list(self.bad) if first <= entry <= last}
@@ -123,7 +123,7 @@ class RangeReader:
         self._rate = RateLimit(bk.context.runtime, options.max_bytes_per_second)
 
     async def pieces(self) -> AsyncGenerator[EntryRun, None]:
-        """Yield the entries of all ranges in order. Raises `ReplicaError` for one that cannot be read."""
+        """Yield all entries in order, in consecutive runs. Raises `ReplicaError` if an entry is unreadable."""
         planned = self._chunks()
 
         def plan(in_flight: int) -> EntryRange | None:

@@ -64,8 +64,8 @@ async def check_copies(
     last: int,
     unlisted: Mapping[str, Sequence[tuple[int, int]]] = MappingProxyType({}),
 ) -> RangeCheck:
-    """Verify every replica of the entries `first` to `last`, which must lie in one fragment, and return the findings.
-    `unlisted` gives, for each bookie, the ranges already known to be missing from its entry list."""
+    """Verify every replica of the entries `first` to `last` of one fragment, and return the good copies and problems
+    found. `unlisted` maps each bookie to the entry ranges that it is already known not to list as stored."""
     replicas = Replicas(bk.context, metadata, digest)
     ids = np.arange(first, last + 1)
     readers = [
@@ -184,7 +184,7 @@ class _Copies:
         self._listed: Availability | None = None
 
     async def read(self, index: int) -> None:
-        """Check all copies that the bookie must have, given its index in the ensemble."""
+        """Read and verify the entries that one bookie should store. `index` is the bookie's place in the ensemble."""
         if self._replicas.in_batches and bool(self._held.all()):
             for start, stop in _runs(self._wanted):
                 await self._read_batches(self.first + start, self.first + stop)
@@ -248,7 +248,7 @@ class _Copies:
             self.marks[rows] = np.array(sums, ">u4").view(np.uint8).reshape(-1, 4)
 
     async def _skip_missing(self, at: int, last: int, detail: str) -> int:
-        """Record the bookie's consecutive missing entries from id `at` on, and return the next entry id to read."""
+        """Report the run of entries that the bookie lacks, starting at entry `at`. Return the next entry id to read."""
         self.problem(at, CopyStatus.MISSING, detail)
         at += 1
         if at > last:

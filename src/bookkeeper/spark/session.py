@@ -145,7 +145,7 @@ class _Cache:
                     cached.timer.start()
 
     def _freeze(self) -> None:
-        """Exempt loaded objects from garbage collection. Runs only once, because frozen cycles are never freed."""
+        """Speed up garbage collection by freezing existing objects. Runs once, as frozen cycles are never freed."""
         if self._to_freeze:
             self._to_freeze = False
             RealRuntime().freeze_memory()
@@ -198,10 +198,8 @@ def session(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[S
 def namespace_session(
     where: str, config: ClientConfiguration, timeout: float, replication: Replication | None = None
 ) -> Iterator[Connected[Namespace]]:
-    """Borrow this process's cached namespace, opening it with `replication` on first use.
-
-    Raises the errors of `session`, and `NamespaceNotBoundError`.
-    """
+    """Borrow this process's cached connection to a namespace, connecting on first use. Raises `MetadataStoreError` on a
+    timeout, `ConfigurationError` for an invalid URI, and `NamespaceNotBoundError`."""
 
     def opened() -> Connected[Namespace]:
         opening = open_namespace(where, config=_tuned(config), replication=replication)

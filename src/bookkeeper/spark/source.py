@@ -93,7 +93,7 @@ class BookKeeperDataSource(DataSource):
             return BatchReader(adopt_schema(ReadOptions.parse(self.options), schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
-        """Return the reader for `readStream`. It raises option errors later, since Spark hides those raised here."""
+        """Return the reader for `readStream`. Option errors are left for the reader to raise: Spark hides them here."""
         try:
             require_streaming_source()
             if selects_streams(self.options):

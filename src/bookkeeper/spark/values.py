@@ -79,7 +79,7 @@ def names(given: Mapping[str, str], name: str) -> tuple[str, ...]:
 
 
 def pattern(given: Mapping[str, str], name: str) -> str:
-    """Return an option that must be a regular expression."""
+    """Return the value of the option `name`. Raises `OptionError` unless it is a valid regular expression."""
     text = given[name.lower()]
     try:
         return re.compile(text).pattern

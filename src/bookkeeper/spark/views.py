@@ -19,10 +19,8 @@ from .streaming.stream_options import StreamOptions
 def register_views(
     spark: SparkSession, uri: str, pattern: str, prefix: str, given: Mapping[str, str]
 ) -> dict[str, str]:
-    """Create a temporary view of each stream and topic that matches `pattern`, and return their names by view.
-
-    The session's settings record the views, so that a later call can drop stale ones.
-    """
+    """Create a temporary view of each stream and topic that matches `pattern`, and drop the stale views of an earlier
+    call. Return a mapping from each view's name to the name of its stream or topic."""
     options = StreamOptions.parse({**given, "uri": uri, "streamPattern": pattern}, streaming=False, typed=True)
     reads = options.reads
     with namespace_session(uri, reads.configuration(), reads.metadata_timeout) as here:

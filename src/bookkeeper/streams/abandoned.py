@@ -46,7 +46,7 @@ class Hidden(NamedTuple):
 
 
 async def is_unattended(tree: RecordTree, paths: LogPaths) -> bool:
-    """Return whether a stream has an open segment while its lock is free."""
+    """Return whether a stream's writer seems to have died: a segment is open, but nobody holds the write lock."""
     members = await tree.children(paths.lock, fresh=True)
     if members is None or members.names:
         return False
@@ -80,7 +80,8 @@ class Abandoned:
         return None
 
     async def stuck(self) -> Hidden | None:
-        """Locate the first record that stays invisible to readers for `GRACE_SECONDS` with no lock holder, if any."""
+        """Locate the first stored record that readers still cannot see after the stream has had no writer for
+        `GRACE_SECONDS`. Returns None if there is no such record."""
         found = await self.hidden()
         return found if found is not None and await self._stays(found) else None
 
@@ -89,7 +90,7 @@ class Abandoned:
         return await self.hidden() == found
 
     async def recover(self) -> bool:
-        """Recover the stream if a dead writer's last records stay invisible; return whether this call did."""
+        """Recover the stream if a dead writer left records that readers cannot see. Return True if recovery ran."""
         found = await self.hidden()
         return found is not None and await self._recover_hidden(found)
 
@@ -114,7 +115,7 @@ class Abandoned:
         return False
 
     def start(self) -> asyncio.Task[None] | None:
-        """Start a task that, until cancelled, recovers the stream whenever a dead writer leaves records invisible."""
+        """Start and return a task that recovers the stream whenever a dead writer leaves records unreadable."""
         return None if self._tasks.closed else self._tasks.spawn(self.follow(), name="abandoned segments")
 
     async def follow(self) -> None:

@@ -58,7 +58,7 @@ class Positions:
 
 
 class TxidSequence:
-    """Assigns transaction ids that never decrease. A refused request changes nothing."""
+    """Assigns and validates a writer's transaction ids, which must never decrease. A rejected id changes no state."""
 
     def __init__(self, last: int, clock_ms: Callable[[], int]) -> None:
         self.last = last
@@ -211,7 +211,7 @@ class Accumulator:
         self._enqueue(batch)
 
     def add_encoded(self, records: EncodedRecords) -> Batch:
-        """Queue an `EncodedRecords` object for writing, even if the queue is full, and return its batch."""
+        """Queue already encoded records for writing, even if the queue is full. Return the `Batch` that tracks them."""
         batch = Batch([])
         batch.encoded, batch.size = records, records.size
         batch.txids = self.txids.many(2, (records.first_txid, records.last_txid))
@@ -225,7 +225,7 @@ class Accumulator:
         self._push(batch)
 
     def add_command(self, action: Action) -> asyncio.Future[int]:
-        """Queue a command after all earlier calls. Repeated commands are merged, which bounds their number."""
+        """Queue a flush, roll, seal or close, and return its future. Consecutive identical commands are merged."""
         last = self._waiting[-1][0] if self._waiting else self.ready[-1] if self.ready else None
         if isinstance(last, Command) and last.action is action:
             return last.future
@@ -274,7 +274,7 @@ class Accumulator:
         self._admit()
 
     def fail(self, error: Exception) -> None:
-        """Fail everything that is queued or waiting. Idempotent."""
+        """Fail the writer's queued requests with `error`, including those waiting for queue space. Idempotent."""
         assert self.refusal is not None
         for item in self.ready:
             if isinstance(item, Batch):

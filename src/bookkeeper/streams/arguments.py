@@ -44,7 +44,7 @@ def _copied(data: Payload | KeyedRecord) -> bytes:
 
 
 def checked_payload(data: Payload) -> bytes:
-    """Return an immutable payload. Raises `WrongTypeError`, `RecordTooLargeError`."""
+    """Validate a payload to be appended, and return it as `bytes`. Raises `WrongTypeError`, `RecordTooLargeError`."""
     if type(data) is not bytes:
         data = _copied(data)
     if len(data) > LARGEST_PAYLOAD:
@@ -59,8 +59,8 @@ def checked_record(
     timestamp: datetime | int | Omitted | None,
     keyed: bool,
 ) -> bytes:
-    """Validate the arguments of an append and return the payload to store. On a keyed stream, passing a key, headers or
-    a timestamp, even as None, encodes them with the value. Otherwise the value is stored unchanged."""
+    """Validate the arguments of an append and return the payload to store. If the stream stores keys and `key`,
+    `headers` or `timestamp` is passed (even as None), the payload encodes all four fields. Otherwise it is `value`."""
     if key is OMITTED and headers is OMITTED and timestamp is OMITTED and value is not None:
         return checked_payload(value)
     key = None if key is OMITTED else key
@@ -110,7 +110,7 @@ def _headers(headers: object) -> list[tuple[str, bytes | None]]:
 def checked_batch(
     payloads: Iterable[Payload], txid: int | None, txids: Iterable[int] | None, as_sets: bool
 ) -> tuple[list[bytes], int | list[int] | None]:
-    """Return copies of the payloads and of the requested transaction ids."""
+    """Validate the arguments of `append_batch`, and return copies of the payloads and transaction ids."""
     if isinstance(payloads, bytes | bytearray | memoryview | str | KeyedRecord):
         raise WrongTypeError(
             f"append_batch takes a sequence of records, not a single {type(payloads).__name__}: use append, or put it "
@@ -130,7 +130,7 @@ def checked_batch(
 
 
 def checked_txid(txid: int | None) -> int | None:
-    """Return a plain int or None. Integer types such as NumPy's are converted."""
+    """Convert a transaction id of any integer type, such as NumPy's, to an int. None is returned unchanged."""
     try:
         return None if txid is None else index(txid)
     except TypeError:

@@ -1,7 +1,7 @@
-"""The time of day according to this process and the bookies (spec streams §10.3).
+"""Estimates the time of day from the local clock and the bookies' clocks (spec streams §10.3).
 
-SQLite and etcd have no clock of their own, so the bookies give the second opinion. Their readings are cached against
-the monotonic clock, which a change of the local time of day does not move.
+The local clock may be wrong, and SQLite and etcd have no clock to check it against. The bookies' times are cached as
+offsets from the monotonic clock, so setting the local clock does not affect them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class ClusterClock:
         self._asking = asyncio.Lock()
 
     async def read(self, *, fresh: bool = False) -> Reading | None:
-        """Estimate the time; None if no bookie responds. Java bookies report no time, so the local clock decides."""
+        """Estimate the current time as the median of the local clock and the bookies' clocks, or return None if no
+        bookie responds. Java bookies do not report their time."""
         async with self._asking:
             if self._runtime.now() >= self._expires or (fresh and self._offsets is None):
                 self._offsets = await self._ask_bookies()

@@ -4,7 +4,7 @@ Segments name their ledgers by id only. A client of another cluster would read, 
 
     <namespace>/.cluster    the cluster's instance id, as text
 
-A namespace created by Java or by an earlier release has no such record, so the address in its binding decides.
+A namespace created by Java or by an earlier release has no such record, so its stored cluster address is checked.
 """
 
 from __future__ import annotations
@@ -23,10 +23,8 @@ PROBE_SECONDS = 10.0
 
 
 async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding: Binding, *, record: bool) -> None:
-    """Raise `ConfigurationError` unless the client may use the namespace bound at `path`.
-
-    - `record`: store the instance id if the namespace has none.
-    """
+    """Raise `ConfigurationError` unless the client is connected to the cluster that the namespace at `path` belongs to.
+    With `record`, also store the cluster's instance id in the namespace if none is stored yet."""
     actual = await client.context.driver.instance_id()
     node = await tree.get(f"{path}/{CLUSTER}", fresh=True)
     expected = node.data.decode(errors="replace") if node else await _bound_id(client, tree, binding, actual)

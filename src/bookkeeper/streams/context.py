@@ -46,7 +46,7 @@ class NamespaceContext:
             raise Unsupported(f"namespace {self.path} is federated: its streams are read-only for this client")
 
     async def locate(self, name: str) -> Logs:
-        """Return the part of a federated namespace that holds a stream, or else the namespace itself."""
+        """Return the sub-namespace that holds a stream if federation lists one, and otherwise the root namespace."""
         found = None if self.federation is None else await self.federation.home(name)
         return found or self.logs
 
@@ -55,7 +55,7 @@ class NamespaceContext:
         return LogLock(self.tree, self.runtime, directory, self._client_id)
 
     def ledgers_for(self, policy: StreamPolicy) -> StreamLedgers:
-        """Return the ledger factory for a policy. A replication passed to `open_namespace` overrides the policy's."""
+        """Return a ledger factory for a stream's policy. Quorums passed to `open_namespace` take precedence."""
         own = self.ledgers.replication
         custom_metadata = policy.placement.metadata() if policy.placement else {}
         return self.ledgers.like(policy.applied_to(own) if self._uses_stored_replication else own, custom_metadata)

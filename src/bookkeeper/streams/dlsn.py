@@ -57,10 +57,10 @@ class DLSN(NamedTuple):
 
     @property
     def tag(self) -> int | None:
-        """The ledger id that tells this position from an equal one before a metadata restore or stream re-creation.
+        """The ledger id used to detect that a metadata restore or stream re-creation made this position stale.
 
-        It is -1 if the segment predates any such event. It is None for a position built from three numbers, which is
-        never checked for staleness. Comparisons ignore it.
+        It is -1 if the segment predates any such event. It is None for a position built only from segment, entry and
+        slot numbers, which is never checked for staleness. Comparisons ignore the tag.
         """
         return None
 

@@ -56,9 +56,9 @@ class TruncatedError(StreamError):
 
 
 class StalePositionError(TruncatedError):
-    """A position belongs to history that a metadata restore lost, or to a deleted stream of the same name.
+    """A position refers to records that a metadata restore lost, or to a deleted stream of the same name.
 
-    `first_available` is the text of the position of the first record that is new to its holder.
+    `first_available` is the position to resume from, as text: that of the first record the reader has not seen.
     """
 
 
@@ -77,7 +77,7 @@ class EpochConflictError(StreamError):
 
 
 class StagingLostError(StreamError):
-    """A staging run (a set of ledgers written for one publish) was already published or abandoned."""
+    """The ledgers written for a bulk commit can no longer be used, because they were already committed or abandoned."""
 
 
 class StreamClosedError(StreamError):

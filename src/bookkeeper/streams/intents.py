@@ -1,14 +1,13 @@
-"""Intent records, which name the ledgers of a namespace that are in no segment (spec streams §7.3).
+"""Tracks ledgers that belong to no segment in *intent* records, so that a crash cannot leak them (spec streams §7.3).
 
-    <namespace>/.intents/<ledger id>           a writer may still give this ledger to a segment
-    <namespace>/.intents/<ledger id>.orphan    no writer can any more (`orphans`)
+    <namespace>/.intents/<ledger id>           a writer may still use this ledger for a segment
+    <namespace>/.intents/<ledger id>.orphan    no writer can use the ledger any more (see `orphans`)
 
-A writer stores the intent before it creates the ledger, and deletes it in the transaction that starts the segment. The
-transaction that removes an empty segment stores it again. So wherever a writer dies, its ledger is named by a segment
-or by an intent, and nothing has to compare all ledgers with all streams.
+A writer stores the intent before creating the ledger, and deletes the intent in the transaction that starts the
+segment. Removing an empty segment restores the intent atomically. So whenever a writer dies, a segment or an intent
+refers to its ledger, and cleanup need not compare all ledgers with all streams.
 
-An id alone proves nothing, because another client may have taken it. The intent and the ledger's metadata therefore
-carry the same random mark.
+Another client may have taken the ledger id, so the intent and the ledger's metadata carry the same random token.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ class Intent:
 
 
 class RecordedLedgers:
-    """Creates a stream's ledgers. An *intent* record names each until a segment uses it, so that crashes leak none."""
+    """Creates a stream's ledgers, and records each id until a segment uses it, so that a crash leaks no ledger."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self._tree = tree
@@ -116,7 +115,7 @@ class RecordedLedgers:
         await self._ledgers.close(ledger)
 
     async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
-        """Delete a ledger if it exists, then the metadata record that lists it as unused."""
+        """Delete an unused ledger if it exists, and then the metadata node that tracks it for cleanup."""
         if await self._ledgers.delete(ledger_id, check):
             await self._forget(ledger_id)
 
@@ -127,7 +126,7 @@ class RecordedLedgers:
 
     async def unlink(self, ledger_id: int) -> list[Operation]:
         """Return the metadata operations that list a removed segment's ledger as unused, so that maintenance can delete
-        it. There are none if the ledger's custom metadata lacks its creator's random id (`MARK`)."""
+        it. Returns no operations for a ledger without the ownership token (`MARK`) in its custom metadata."""
         try:
             mark = (await self._ledgers.metadata(ledger_id)).custom_metadata.get(MARK)
         except NoSuchLedgerOnMetadataError:

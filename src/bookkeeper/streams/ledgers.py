@@ -41,10 +41,9 @@ def marked_with(mark: bytes) -> LedgerCheck:
 
 
 def stores(segment: SegmentMetadata) -> LedgerCheck:
-    """Return a predicate that allows deleting a ledger only if it is this segment's, not a later one with its id.
+    """Return a predicate that tests whether a ledger stores this segment, to avoid deleting one that reuses its id.
 
-    A ledger created by a stream writer (it has `MARK` in its custom metadata) passes, because these writers never
-    choose their own ids. Any other ledger must end where the segment does.
+    Ledgers created by stream writers pass, as they never reuse ids. Other ledgers must end where the segment does.
     """
 
     def check(record: LedgerMetadata) -> bool:
@@ -72,7 +71,7 @@ def is_unused(record: LedgerMetadata) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """The replication of a stream's segments, as for `create_ledger`."""
+    """The ensemble size, quorums, password and digest type with which a stream's ledgers are created."""
 
     ensemble_size: int = 3
     """Bookies that a segment is spread over."""
@@ -92,7 +91,7 @@ def replication_for(bookies: int) -> Replication | None:
 
 
 class StreamLedgers:
-    """Creates, opens and deletes ledgers."""
+    """Creates, opens and deletes the ledgers that store stream segments."""
 
     def __init__(self, client: BookKeeper, replication: Replication) -> None:
         self._client = client
@@ -109,7 +108,7 @@ class StreamLedgers:
         return self._replication
 
     def like(self, replication: Replication, custom_metadata: Mapping[str, bytes]) -> Self:
-        """Return a copy that creates ledgers with this replication and custom metadata."""
+        """Return a copy of this ledger factory that uses the given replication settings and custom metadata."""
         other = copy(self)
         other._replication, other._custom_metadata = replication, custom_metadata
         return other
@@ -127,7 +126,8 @@ class StreamLedgers:
         return await self._client._metadata(self._client.context.driver.ids.allocate())
 
     async def create_marked(self, ledger_id: int) -> LedgerWriter:
-        """Create the ledger of a writer's next segment. Raises what `create_ledger_adv` raises."""
+        """Create a segment's ledger and return its writer. The ledger's custom metadata gets this client's random id,
+        so that cleanup cannot mistake another application's ledger for it."""
         wanted, client = self._replication, self._client
         quorums = Quorums(wanted.ensemble_size, wanted.write_quorum, wanted.ack_quorum)
         custom_metadata = {**self._custom_metadata, MARK: self.mark.encode()}
@@ -149,10 +149,7 @@ class StreamLedgers:
         )
 
     async def metadata(self, ledger_id: int) -> LedgerMetadata:
-        """Return a ledger's metadata, which is fresh unless the ledger is closed.
-
-        Raises `NoSuchLedgerOnMetadataError`.
-        """
+        """Return a ledger's metadata, which may be stale only if it is closed. Raises `NoSuchLedgerOnMetadataError`."""
         found = await self._client.get_ledger_metadata(ledger_id)
         return found if found.closed else await self.fresh_metadata(ledger_id)
 

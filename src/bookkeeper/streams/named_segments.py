@@ -1,7 +1,7 @@
 """Reads and changes the segment metadata and ledgers of a stream in a namespace (spec streams §4.4, §8.2).
 
-An owner reads the stream's counters (highest segment number and txid) and their versions once, after locking it. All
-its changes are conditional on them, so a change by any other client makes the owner's next one fail (`names.head`).
+After locking the stream, a writer reads the highest segment number and transaction id once. Each of its updates is a
+compare-and-set on these counters, and so fails if another client has changed them (see `names.head`).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ MAX_COMPLETION_DELAY_MS = 60_000
 
 
 class NamedSegments:
-    """One client's view of a stream's segments and their ledgers. Use `owned` to change them."""
+    """Reads the segment metadata and ledgers of one stream in a namespace. `owned` returns a writable view."""
 
     def __init__(self, tree: RecordTree, logs: Logs, records: LogRecords, ledgers: StreamLedgers) -> None:
         self._tree = tree
@@ -75,7 +75,7 @@ class NamedSegments:
         """Whether the stream has a tagged segment. Other writers do not tag theirs, so it need not be the newest."""
 
     def owned(self, lock: LogLock, ledgers: StreamLedgers | None = None) -> NamedSegments:
-        """Return a new store through which the holder of `lock` changes the segments. Its `release` frees the lock."""
+        """Return a writable view of the stream's segments for the holder of the write lock `lock`."""
         view = NamedSegments(self._tree, self._logs, self._records, ledgers or self._ledgers)
         view._lock, view._list = lock, self._list.for_writer()
         return view
@@ -103,10 +103,8 @@ class NamedSegments:
         return await self._list.refresh()
 
     async def load(self) -> StreamState:
-        """Return the current segments, and the highest segment number and txid that this object last read or wrote.
-
-        Raises `NotOwnerError` if the list shows that another owner has started a segment.
-        """
+        """Return the stream's current segments, with its highest segment number and transaction id as last seen. Raises
+        `NotOwnerError` if another writer has taken over the stream."""
         again = self._lock is not None and self._head is not None
         head, allocator = await self._loaded()
         segments = await self._segments(head, allocator)
@@ -154,7 +152,7 @@ class NamedSegments:
             raise StreamNotFoundError(f"stream {self._name} is being deleted; if that was interrupted, delete it again")
 
     async def check_unchanged(self) -> None:
-        """Raise `NotOwnerError` if another owner has changed the stream. Safe during this owner's own changes."""
+        """Raise `NotOwnerError` if another client has changed the stream. This client's own changes are ignored."""
         if self._life is None:
             return
         own = self._own
@@ -168,8 +166,8 @@ class NamedSegments:
             raise NotOwnerError(f"another client has changed stream {self._name} while its lock was not held")
 
     async def _with_tags(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-        """Return new segments with the `TAGGED` flag set if their numbers may have been used before. Their positions
-        then include the ledger id, so that stale positions can be detected. Call after `load`."""
+        """Return `segments` with the `TAGGED` flag set on each one whose number may have been used before. Positions in
+        a flagged segment include its ledger id, so that stale positions can be detected. Call after `load`."""
         paths, previous = self._paths, self._last
         if self._unread_tags and not self._tagged:
             # An older segment can be tagged only after a restore or a reuse of the stream's name.
@@ -203,10 +201,9 @@ class NamedSegments:
         return [] if self._lock is None else await self._lock.guard()
 
     def check_capacity(self, added: int) -> None:
-        """Raise `SegmentLimitError` if `added` more segments would exceed the stream's limit. Call after `load`.
-
-        Warns from half of that limit on, and from half of the segment count that Java clients can use.
-        """
+        """Raise `SegmentLimitError` if `added` more segments would exceed the stream's limit. Call after `load`. Logs a
+        warning once the stream passes half of that limit, or half of the number of segments that Java clients
+        support."""
         count, limit, threshold = count_segments(self._list.names), segment_limit(), paging_threshold(self._tree)
         remedy = "truncate it with delete, offload it, or set a retention policy (if it is compacted, copy it instead)"
         if count + added > limit:
@@ -226,7 +223,7 @@ class NamedSegments:
             )
 
     async def _page(self, added: int) -> None:
-        """Merge old segments' metadata into fewer nodes if the list is about to grow too long. Call after `load`."""
+        """Merge old segments' metadata nodes if `added` more would make too many to list. Call after `load`."""
         if count_segments(self._list.names) + added > paging_threshold(self._tree):
             await page_oldest(self._tree, self._paths, self._list.names, added)
 
@@ -243,7 +240,7 @@ class NamedSegments:
         return self._head, self._allocator
 
     async def _owned(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
-        """Check the write lock, and return the metadata writer and the ledger allocator. Raises as `LogLock.check`."""
+        """Return the metadata writer and ledger allocator. Raises if the stream's write lock is no longer held."""
         if self._lock is not None:
             self._lock.check()
         return await self._loaded()
@@ -278,7 +275,7 @@ class NamedSegments:
         self._list.created(completed_name(segment.number), data)
 
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
-        """Return the metadata operations that append completed segments. This object is outdated once they commit."""
+        """Return the metadata operations that append completed segments. Do not reuse `self` after committing them."""
         head, _ = await self._owned()
         await self._page(len(segments))
         segments = await self._with_tags(await self._with_confirmed_times(segments))
@@ -288,9 +285,9 @@ class NamedSegments:
         )
 
     async def remove(self, segment: SegmentMetadata) -> None:
-        """Delete an empty open segment, then its ledger. After a crash between the two, maintenance does that.
+        """Delete an empty open segment, then its ledger. After a crash in between, maintenance deletes the ledger.
 
-        After a restore, a segment can be empty although subscribers have read it: bookies may have deleted its entries.
+        Subscribers positioned inside the segment, as is possible after a metadata restore, are moved to its start.
         """
         head, _ = await self._owned()
         await Subscriptions(self._tree, self._paths, History(self).near)._rewind(segment.number)
@@ -318,12 +315,13 @@ class NamedSegments:
         return await self._ledgers.recover(segment.ledger_id)
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return the segments in order. A long list may be cut down to those near the segment that `focus` selects."""
+        """Return the stream's segments in order. For a long stream, the result may contain only the neighbourhood of
+        the segment that the caller needs, which `focus` identifies."""
         return await self._list.refresh(focus=focus)
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the ordered segment list, now and after each change. If `focus` selects a segment, a long list may be
-        cut down to the segments near it."""
+        """Yield the stream's ordered segment list, now and after each change. `focus` can name the segment that the
+        caller is reading; a long list may then be limited to that segment and its neighbours."""
         return self._list.watch(focus)
 
     async def release(self) -> None:

@@ -1,4 +1,4 @@
-"""Streams by name: the public API (spec streams §15.3).
+"""The public API for creating, reading and writing the streams of a namespace (spec streams §15.3).
 
     async with bookkeeper.open_namespace("distributedlog://zk1:2181/orders", create=True) as namespace:
         async with namespace.open_writer("clicks", create=True) as writer:
@@ -7,10 +7,9 @@
             async for record in reader:
                 print(record.position, record.payload)
 
-A namespace's records are in one metadata store, its ledgers in one cluster, often in the same store. Everything opened
-here uses the namespace's session and its client, and ends with it; writers are not closed by that, the next owner
-recovers their segment. As with the client, a call ends when its task is cancelled, and `asyncio.timeout` limits it;
-calls of the metadata store end after `metadataTimeoutSec` by themselves.
+A namespace keeps its metadata in one metadata store and its ledgers in one cluster. Its readers and writers share its
+session and client, and stop working when it closes. A segment left open is recovered by the stream's next writer. Any
+call can be cancelled or limited with `asyncio.timeout`; metadata requests also time out after `metadataTimeoutSec`.
 """
 
 from __future__ import annotations
@@ -261,18 +260,18 @@ class Namespace:
     async def recover(self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False) -> None:
         """Complete the segments that a failed writer left open. `open_writer` does this automatically.
 
-        - `lock_timeout`: seconds to wait for the writer to leave.
+        - `lock_timeout`: seconds to wait for the stream's write lock.
         - `drop_missing`: remove open segments whose ledgers do not exist, giving up any records they had.
 
-        Raises as `open_writer`; `StreamStateError` for a missing ledger.
+        Raises the same errors as `open_writer`, and `StreamStateError` if a ledger is missing without `drop_missing`.
         """
         await (await self._writable(name)).recover(lock_timeout, drop_missing=drop_missing)
 
     async def recover_abandoned(self, name: str) -> bool:
-        """Make the last acknowledged records of a dead writer visible; return whether there were any.
+        """Make the last acknowledged records of a dead writer visible, and return whether there were any.
 
-        Readers and `maintain` do this automatically. Unlike `recover`, it never fences a live writer that has lost its
-        lock: it acts only if records stay invisible to readers for two seconds. Raises as `recover`.
+        Readers and `maintain` do this automatically. This method acts only if records stay invisible for two seconds,
+        so unlike `recover` it never fences a live writer that has lost its lock. Both methods raise the same errors.
         """
         return await recover_abandoned(self.context, name)
 
@@ -301,13 +300,13 @@ class Namespace:
         return await (await self._writable(name)).truncate(position, delete=delete)
 
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
-        """Apply a retention policy once and return the result.
+        """Apply a retention policy to a stream once and return the result.
 
-        - `policy`: default: the policy stored by `set_policy`. Without any, nothing is deleted.
+        `policy` defaults to the one stored by `set_policy`. If there is no policy, nothing is deleted.
 
-        Ages are checked against the bookies' clocks, so nothing expires by age while no bookie responds. A segment
-        whose writer's clock was not confirmed ages from the first call that sees it. Raises `StreamNotFoundError`,
-        `StreamMetadataError`.
+        Ages are checked against the bookies' clocks, so nothing expires by age while no bookie responds. If the clock
+        of a segment's writer was never verified, the segment's age counts from the first purge that sees it. Raises
+        `StreamNotFoundError`, `StreamMetadataError`.
         """
         stream = await self._writable(name)
         return await (stream.purge() if policy is None else stream.retain(policy))
@@ -323,9 +322,10 @@ class Namespace:
         return await (await self._writable(name)).apply_compaction(force=force)
 
     async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
-        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave.
+        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave. Idempotent.
 
-        Appends, and tailing readers at its end, then raise `EndOfStreamError`. Idempotent. Raises as `open_writer`.
+        Later appends raise `EndOfStreamError`, and so do tailing readers that reach the end of the stream. This call
+        raises the same errors as `open_writer`.
         """
         if (await self.info(name)).sealed:
             return
@@ -334,10 +334,10 @@ class Namespace:
                 await writer.mark_end()
 
     async def maintain(self, *, orphan_grace: float = GRACE_SECONDS) -> Maintained:
-        """Recover after dead writers, apply retention and compaction, and finish or clean up interrupted publishes.
+        """Recover streams whose writer died, apply retention and compaction, and resolve interrupted segment commits.
 
-        - `orphan_grace`: seconds from the call that finds a crashed writer's unused ledger to the one that deletes it.
-          With too short a time, a live writer can fail with `NotOwnerError`; no record is lost.
+        - `orphan_grace`: the minimum seconds between finding a crashed writer's unused ledger and deleting it in a
+          later call. If this time is too short, a live writer can fail with `NotOwnerError`, but no record is lost.
         """
         _check_grace(orphan_grace)
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
@@ -353,9 +353,9 @@ class Namespace:
     # --- publishing ---
 
     async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
-        """Start a run: a set of ledgers to be published together as one epoch (numbered batch) of a sink.
+        """Start a staging run: a set of ledgers to be appended to streams together, as batch `epoch` of a sink.
 
-        - `query`: as in `PublishKey`.
+        - `query`: identifies the query that owns the sink.
         - `run`: a unique alphanumeric name; callers that pass the same name join the same run. Default: a random name.
 
         Raises `StagingLostError` if the named run has ended.
@@ -367,11 +367,11 @@ class Namespace:
         return await self.join_staging(begun.path)
 
     async def give_up_staging(self, sink: str, path: str) -> None:
-        """Abandon a staging run unless it was published, and delete its unpublished ledgers. Idempotent."""
+        """Abandon a sink's staged write unless it was committed, and delete its uncommitted ledgers. Idempotent."""
         await Collector(self.context).end_run(sink, path)
 
     async def last_published(self, sink: str) -> Marker | None:
-        """Return the record of a sink's latest publish, finished or not, or None. Raises `StreamMetadataError`."""
+        """Return the metadata of a sink's latest commit, even if unfinished, or None. Raises `StreamMetadataError`."""
         marker, _ = await Publisher(self.context).load(sink)
         return marker
 
@@ -398,12 +398,12 @@ class Namespace:
     ) -> Published:
         """Append closed ledgers to streams as segments, all or none and exactly once.
 
-        - `drafts`: the new segments of each stream, in order. May be empty with a `key`, which records only the epoch.
-        - `key`: makes the call idempotent. Without it, a repeated call is recognised only while its segments are in the
-          stream.
-        - `staging`: the run that the ledgers belong to, or its path. Its unpublished ledgers are deleted.
-        - `reset`: let another query take the sink over with its own epochs. A key without a query may then also repeat
-          an epoch with another fingerprint, or use a lower one.
+        - `drafts`: the new segments of each stream, in order. If empty, the call only records the `key`.
+        - `key`: a sink name and batch number (epoch) that make the call idempotent. Without a key, a repeated call is
+          recognised only while its segments are in the stream.
+        - `staging`: the `Staging` that tracks the ledgers, or its path. Its ledgers not in `drafts` are deleted.
+        - `reset`: let another query take the sink over with its own epochs. A key without a query id may then also
+          repeat an epoch with another fingerprint, or use a lower epoch.
         - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
         - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.
 
@@ -429,11 +429,10 @@ class Namespace:
         return done
 
     async def collect_staged(self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0) -> Collected:
-        """Finish interrupted publishes and delete staged ledgers that will not be published.
+        """Finish interrupted `publish_segments` calls, and delete the uncommitted ledgers that jobs have abandoned.
 
-        - `lost_after`: seconds without a heartbeat after which a run is abandoned.
-
-        Raises `NotOwnerError` if a writer holds a target stream for longer than `lock_timeout` seconds.
+        A job's ledgers count as abandoned after `lost_after` seconds without a heartbeat. Raises `NotOwnerError` if a
+        writer holds a target stream for longer than `lock_timeout` seconds.
         """
         return await Collector(self.context, lost_after).collect(self.context.runtime.wall_ms(), lock_timeout)
 
@@ -444,24 +443,22 @@ class Namespace:
         return await (self.context.settings(name) if name else self.context.defaults).own_policy()
 
     async def set_policy(self, policy: StreamPolicy, name: str | None = None) -> None:
-        """Replace the stored policy of a stream, or without a name the namespace's.
+        """Replace the stored policy of a stream, or the namespace's default policy if `name` is None.
 
-        It applies to writers opened later and to the next `purge`. Raises `StreamNotFoundError`; `StreamMetadataError`
-        for an invalid policy; `StreamConflictError` on a concurrent change.
+        The policy applies to writers opened later and to the next `purge`. Raises `StreamNotFoundError`;
+        `StreamMetadataError` for an invalid policy; `StreamConflictError` on a concurrent change.
         """
         self.context.check_writable()
         settings = self.context.defaults if name is None else (await self._stream(name)).settings
         await settings.set_policy(policy)
 
     async def codec(self, name: str) -> Codec:
-        """Return a stream's payload encoding, its own or the namespace's, `raw` by default.
-
-        The stream need not exist. Raises `StreamMetadataError`.
-        """
+        """Return a stream's payload encoding. If the stream sets none or does not exist, return the namespace's
+        default, which is `raw` unless configured. Raises `StreamMetadataError`."""
         return (await self.context.settings(name).policy()).codec or Codec.RAW
 
     async def schema(self, name: str) -> StreamSchema | None:
-        """Return the schema of a typed stream; None for any other or a missing one. Raises `StreamMetadataError`."""
+        """Return a stream's row schema, or None if it has none or does not exist. Raises `StreamMetadataError`."""
         return await self.context.settings(name).schema()
 
     async def add_columns(self, name: str, columns: Columns) -> StreamSchema:
@@ -484,7 +481,7 @@ class Namespace:
         return await self._stream(name)
 
     async def _standing_by(self, opened: Callable[[], Awaitable[T]], lock_timeout: float | None) -> T:
-        """Open a writer or reader. Without a lock timeout, retry through outages of the metadata store."""
+        """Await `opened()` to open a writer or reader. If `lock_timeout` is None, retry during metadata outages."""
         pauses = Pauses(STANDBY_BACKOFF)
         while True:
             try:
@@ -515,7 +512,7 @@ class Namespace:
         - `create`: create the stream if it does not exist.
         - `lock_timeout`: seconds to wait for another writer to leave. None waits indefinitely, also through outages
           of the metadata store.
-        - `keyed`: require a keyed stream (codec kv1). An empty stream is made one.
+        - `keyed`: require the record format with keys and headers. An empty stream is switched to that format.
         - `reopen`: survive bookie and metadata outages by recovering the segment and resending what was not stored,
           in order and without duplicates. The writer still fails if another one takes the stream over.
         - `reopen_timeout`: stop retrying after this many seconds without progress; None retries indefinitely.

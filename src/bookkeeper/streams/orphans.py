@@ -1,11 +1,11 @@
 """Deletes the ledgers that crashed writers left outside every stream (spec streams §7.3).
 
-Only ledgers with an intent (`intents`) are considered, so those of Java, of sink tasks and of other namespaces never
-are. Three conditions make a deletion safe, and none depends on a clock:
+Before creating a ledger, a writer registers it in a metadata node, its *intent*. Only such ledgers are considered,
+never those of Java, Spark tasks or other namespaces. Three conditions make deletion safe without relying on a clock:
 
-1. *No writer can use the ledger.* Maintenance claims the intent by renaming it, and a writer needs it to start a
-   segment, so only one of them succeeds. The grace period only spares a slow writer that failure.
-2. *The ledger is ours.* It carries the intent's mark.
+1. *No writer can use the ledger.* Maintenance renames the intent, which a writer needs to start a segment, so only
+   one of them succeeds. The grace period only keeps slow writers from failing.
+2. *The ledger is ours.* Its metadata has the same random value as the intent.
 3. *It is empty,* as recovery proves. A writer adds entries only after its segment has started, so entries mean that the
    namespace was restored to an earlier time. Such a ledger is kept and reported.
 """
@@ -117,16 +117,15 @@ class OrphanCollector:
         return Orphans(self._deleted, self._waiting, self._kept)
 
     async def _time(self) -> Reading | None:
-        """Return the cluster's time, or None to postpone all work: no bookie responds, or the metadata was restored.
-
-        Restored metadata may name outdated ensembles.
-        """
+        """Return the current time according to the bookies, or None if orphan collection must be postponed. That is the
+        case if no bookie responds, or after a metadata restore, which may have left outdated ensembles."""
         if await self._driver.gc_suspended():
             return None
         return await self._clock.read(fresh=True)
 
     async def _claim(self, stored: StoredIntent, now: Reading, grace_ms: float) -> StoredIntent | None:
-        """Mark an unused ledger as an orphan so that no writer can use it, or return None during the grace period."""
+        """Claim an unused ledger for deletion, so that no writer can use it, and return the updated metadata node that
+        tracks it. Return None until `grace_ms` has passed since the ledger was first seen unused."""
         seen = stored.intent.seen
         if grace_ms > 0 and (seen is None or seen > now.latest + grace_ms):  # the latter: by a clock far ahead
             await self._tree.write(stored.path, replace(stored.intent, seen=now.latest).encode(), stored.version)

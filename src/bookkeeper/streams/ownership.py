@@ -18,7 +18,7 @@ LossCallback = Callable[[Exception], object]
 
 
 class Ownership:
-    """Whether a writer still owns its stream: certain, in doubt or ended. Without a lock, it is certain until `end`."""
+    """Tracks whether a writer's ownership of its stream is certain, in doubt or ended, based on the stream's lock."""
 
     def __init__(self, lock: LogLock | None) -> None:
         self._lock = lock
@@ -67,7 +67,8 @@ class Ownership:
         self._notify()
 
     def end(self, reason: Exception, *, voluntary: bool) -> None:
-        """Record why the writer ended; the first call counts. A `voluntary` end does not run the callbacks."""
+        """Record why the writer stopped owning the stream, and run the callbacks unless it stopped voluntarily. Only
+        the first call has an effect."""
         if self._ended is None:
             self._ended, self._voluntary = reason, voluntary
             self._notify()

@@ -46,14 +46,14 @@ class Entry(NamedTuple):
 
 
 class Run(NamedTuple):
-    """The first position and the count of those records of one append that were packed into the same entry."""
+    """Consecutive records of one append call that share a ledger entry, given as first position and count."""
 
     first: DLSN
     records: int
 
 
 class EncodedEntry(NamedTuple):
-    """An entry with its envelope, which has no entry id yet."""
+    """The bytes and record counts of a fully encoded ledger entry that has no entry id yet."""
 
     payload: bytes
     records: int
@@ -73,14 +73,12 @@ class EncodedRecords(Protocol):
     last_txid: int
 
     def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:
-        """Return the entries, of which the last has user records. Called once, in stream order.
-
-        The segment has `position` user records and `entry` entries so far.
-        """
+        """Encode the batch as ledger entries, the last of which must contain user records. Called once per batch, in
+        stream order. `position` and `entry` are the numbers of user records and of entries already in the segment."""
 
 
 class EntryPacker:
-    """Packs the records of one segment."""
+    """Packs the records written to one segment into ledger entries, and assigns their positions."""
 
     def __init__(self, segment: int, policy: WritePolicy, last_txid: int, position_type: type[DLSN] = DLSN) -> None:
         self._segment = segment
@@ -140,7 +138,7 @@ class EntryPacker:
         return stop if ends[stop - 1] + used <= LARGEST_BODY else stop - 1
 
     def add_sets(self, payloads: Sequence[bytes], txid: int) -> tuple[list[Entry], list[Run]]:
-        """Pack records at once into record sets (compact groups), one per entry; return the entries and positions."""
+        """Pack records into DistributedLog record sets, one per entry. Return the entries and the record positions."""
         check_size(payloads, LARGEST_SET - LENGTH_SIZE)
         entries, runs = self.seal(), []
         ends = list(accumulate(map(LENGTH_SIZE.__add__, map(len, payloads))))
@@ -158,13 +156,13 @@ class EntryPacker:
         return entries, runs
 
     def add_body(self, body: bytes | memoryview, count: int) -> list[Entry]:
-        """Wrap already encoded records in an entry. Return it in a list, after an entry for any buffered records."""
+        """Pack already encoded records into one entry. Return the entries to send, with any buffered records first."""
         entries = self.seal()
         self.last = DLSN(self._segment, self.next_entry, count - 1)
         return [*entries, self._entry(body, count)]
 
     def add_encoded(self, records: EncodedRecords) -> tuple[list[Entry], list[Run]]:
-        """Add records that encode their own entries, after any pending ones; return the entries and positions."""
+        """Add caller-encoded records after any buffered ones. Return the entries to send and the new positions."""
         entries, runs = self.seal(), []
         for payload, count, slot in records.encode(self.sealed_records, self.next_entry):
             if count:
@@ -183,7 +181,7 @@ class EntryPacker:
         return [entry]
 
     def control(self, payload: bytes = CONTROL_PAYLOAD) -> list[Entry]:
-        """Return an entry with the pending records, if any, followed by an entry with a control record."""
+        """Return the entries that write a control record: one for any buffered records, then the control entry."""
         return [*self.seal(), self._entry(encode_record(payload, self.last_txid, self.sealed_records, CONTROL), 0)]
 
     def end(self) -> list[Entry]:

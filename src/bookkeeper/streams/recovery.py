@@ -94,7 +94,7 @@ async def _ended(
 
 
 def refuse_missing_ledger(segment: SegmentMetadata) -> None:
-    """Raise the error for an open segment whose ledger does not exist."""
+    """Fail recovery with `StreamStateError` because the ledger of an open segment does not exist."""
     raise StreamStateError(
         f"cannot recover segment {segment.number}: its ledger {segment.ledger_id} does not exist, so records may be "
         "lost; restore the ledger, or give the segment up with `bookkeeper stream recover --drop-missing STREAM`"

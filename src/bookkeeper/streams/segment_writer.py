@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class SegmentWriter:
-    """An open segment. `on_response` is called after each acknowledgement and after the first failure."""
+    """Writes entries to an open segment. Calls `on_response` after each acknowledgement and the first failure."""
 
     def __init__(
         self, metadata: SegmentMetadata, ledger: LedgerWriter, policy: WritePolicy, on_response: Callable[[], None]
@@ -57,7 +57,7 @@ class SegmentWriter:
             raise self._error
 
     async def send(self, entries: Sequence[Entry]) -> None:
-        """Hand entries to the ledger, waiting only for its backpressure."""
+        """Append entries to the segment's ledger. Waits under backpressure, but not for acknowledgements."""
         for entry in entries:
             self.check()
             confirmed = self.acknowledged
@@ -91,7 +91,7 @@ class SegmentWriter:
             raise _stream_error(error) from error
 
     async def abandon(self) -> None:
-        """Ignore further responses and try to close the ledger. Recovery determines what it holds."""
+        """Stop handling append responses and try to close the ledger. Recovery later finds what was stored."""
         self._abandoned = True
         try:
             await self._ledger.close()

@@ -35,7 +35,8 @@ class SegmentStore(Protocol):
     """
 
     async def load(self) -> StreamState:
-        """Return the segments, highest segment number and highest txid. May raise `NotOwnerError` after a takeover."""
+        """Read the stream's segments, highest segment number and highest transaction id. May raise `NotOwnerError` if
+        another writer has taken the stream over."""
 
     async def reload(self) -> None:
         """Reread the stream's metadata after a change with unknown outcome. Raises `NotOwnerError` after a takeover."""
@@ -56,24 +57,24 @@ class SegmentStore(Protocol):
         """Fence and close a segment's ledger, and open it for reading."""
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return the segments in order. A long list may be cut down to those near the segment that `focus` selects."""
+        """Return the segments in order. A long list may be cut to the part around the segment needed (`focus`)."""
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the ordered segment list, now and after each change. If `focus` selects a segment, a long list may be
-        cut down to the segments near it."""
+        """Yield the ordered segment list, now and after each change. A caller that needs only one segment can select it
+        with `focus`; segments far from that one may then be omitted."""
 
     async def release(self) -> None:
         """Give up ownership of the stream. Idempotent."""
 
 
 def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[SegmentMetadata]:
-    """Iterate over an ordered list from this segment number on, without visiting the earlier segments."""
+    """Iterate over the segments numbered `number` or higher in a sorted list, finding the first by binary search."""
     start = bisect_left(segments, number, key=lambda segment: segment.number)
     return (segments[index] for index in range(start, len(segments)))
 
 
 def next_number(state: StreamState) -> int:
-    """Return the next segment's number. Raises `StreamStateError` if the stored highest number contradicts it."""
+    """Return the next segment's number. Raises `StreamStateError` if the segment list and stored counter disagree."""
     following = max((segment.number for segment in state.segments), default=0) + 1
     known = {state.max_segment, state.max_segment + 1} if state.max_segment else {1}
     if not state.segments and state.max_segment:

@@ -61,7 +61,7 @@ class _Sent(NamedTuple):
 
 
 class _Timer:
-    """Wakes the sender once, and stays `expired` until it is reset."""
+    """A one-shot timer that wakes a stream writer's sending task. `expired` stays true until the timer is reset."""
 
     def __init__(self, wakeup: asyncio.Event) -> None:
         self._wakeup = wakeup
@@ -69,7 +69,7 @@ class _Timer:
         self.expired = False
 
     def start(self, seconds: float) -> None:
-        """Start the timer unless it was started before."""
+        """Wake the sender after `seconds`. Does nothing if the timer was already started since its last reset."""
         if self._handle is None:
             self._handle = asyncio.get_running_loop().call_later(seconds, self.expire)
 
@@ -173,7 +173,7 @@ class Sender:
         self._queue.fail(error)
 
     def _stop(self, error: Exception, *, voluntary: bool = False) -> Exception:
-        """Refuse new calls; return the first failure."""
+        """Mark the writer as failed so that it rejects further appends. Return the first error that stopped it."""
         if self.failure is None:
             self.failure = error
             self._ownership.end(error, voluntary=voluntary)
@@ -258,8 +258,8 @@ class Sender:
         await self._segment.send(entries)
 
     async def _send_remainder(self, segment: SegmentWriter) -> bool:
-        """When it is due, send the partly filled entry, or else a control record that makes the last records visible to
-        readers. Return whether anything was sent."""
+        """Flush the partly filled entry if a flush is due. If no records are buffered, the flush is a control record
+        that makes earlier records visible to readers. Return whether anything was sent."""
         packer, visibility = segment.packer, self._policy.visibility
         if self._ownership.in_doubt:
             visibility = Visibility.ACK  # hidden records without a lock would look like a dead writer's
@@ -338,7 +338,7 @@ class Sender:
         return SegmentWriter(metadata, ledger, self._policy, self._on_response)
 
     async def _roll(self, segment: SegmentWriter) -> BookKeeperError | None:
-        """Continue in a new segment. If none can be created now, keep this one and return the reason."""
+        """Switch to a new segment and return None. If the roll must be postponed, return the error that prevents it."""
         await segment.send(segment.packer.seal())
         try:
             self._next = await self._start(segment.packer.last_txid)

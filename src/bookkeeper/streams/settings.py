@@ -31,7 +31,7 @@ SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
 
 
 class SettingsRecord:
-    """One record of settings: the namespace's defaults, or with `stream` that stream's overrides."""
+    """Reads and updates the stored settings of a stream, or the namespace's defaults if `stream` is None."""
 
     def __init__(self, tree: RecordTree, namespace: str, stream: str | None = None) -> None:
         self._records = NamespaceSettings(tree, namespace)
@@ -52,7 +52,7 @@ class SettingsRecord:
         return decode_policy(await self.own(), self._name)
 
     async def guard(self) -> list[Operation]:
-        """Return extra checks to commit with a change of these settings. The namespace's defaults need none."""
+        """Return the preconditions for a transaction that changes these settings. The base class has none."""
         return []
 
     async def update(self, change: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> None:
@@ -63,9 +63,9 @@ class SettingsRecord:
             await self._records.put(changed, stream=self._stream, expected=found.version, guard=guard)
 
     async def set_policy(self, policy: StreamPolicy, *, sets_retention: bool = True) -> None:
-        """Replace the stored policy. Raises as `update`, and `StreamMetadataError` for an invalid policy.
+        """Replace the stored policy. With `sets_retention`, a topic's partition stops inheriting retention limits.
 
-        With `sets_retention`, a topic's partition stops inheriting retention limits, even if its own are unchanged.
+        Raises `StreamNotFoundError`, `StreamConflictError`, and `StreamMetadataError` for an invalid policy.
         """
         guard = await self.guard()
         found = await self._records.for_update(self._stream)
@@ -127,7 +127,7 @@ class StreamSettings(SettingsRecord):
             raise Unsupported("compaction cannot be enabled while a broker of release 0.2.0 is registered: upgrade it")
 
     async def check_compactable(self) -> None:
-        """Raise `Unsupported` if the stream has offloaded segments, whose files would keep removed values."""
+        """Raise `Unsupported` if the stream has offloaded segments, as compaction cannot rewrite their files."""
         if await OffloadIndex(self._tree, self._paths).load():
             raise Unsupported(
                 f"stream {self._name} cannot be compacted: it has offloaded segments; truncate them first"
@@ -154,7 +154,7 @@ class StreamSettings(SettingsRecord):
         return await self._changed_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def evolve_schema(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Extend the stream's stored schema to fit the columns in `row`, and return it. Raises as `change_schema`."""
+        """Extend the stream's schema to fit the columns in `row`; return the result. See `change_schema` for errors."""
         return await self.change_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def change_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:
@@ -189,7 +189,7 @@ class StreamSettings(SettingsRecord):
 
 
 def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:
-    """Check that a schema already has the columns in `row`, at least as wide, and return it. Raises `SchemaError`."""
+    """Return `schema` if it has every column of `row` with the same or a wider type. Otherwise raise `SchemaError`."""
     wanted = schema.with_columns(row).columns
     if different := [f"{name} {kind}" for name, kind in wanted.items() if schema.columns.get(name) != kind]:
         raise SchemaError(

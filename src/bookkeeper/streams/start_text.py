@@ -73,5 +73,5 @@ async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> St
 
 
 async def start_before(namespace: Namespace, name: str, record: Record, count: int) -> SequenceId:
-    """Return the start from which a reader gets `count` records before this one, or all if there are fewer."""
+    """Return the start position `count` records before `record`, or the stream's start if fewer records precede it."""
     return SequenceId(await sequence_id_before((await Stream.load(namespace.context, name)).history, record, count))

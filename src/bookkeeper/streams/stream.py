@@ -87,11 +87,11 @@ class Stream:
     # --- reading ---
 
     def segment_changes(self) -> AsyncGenerator[Listing | None, None]:
-        """Yield now and whenever the segment list changes, without reading any segment."""
+        """Watch the stream's list of segment nodes: yield the listing at once, and again whenever it changes."""
         return self.context.tree.watch_children(self.paths.segments)
 
     async def name_was_used(self) -> bool:
-        """Return whether an earlier stream with segments may have had this name."""
+        """Return whether this stream's name may have belonged to an earlier stream that had segments."""
         return await self.context.tree.get(self.paths.retired) is not None
 
     # --- the write lock, and the operations that need it ---
@@ -116,11 +116,9 @@ class Stream:
         reopen_timeout: float = 0.0,
         status: int = 0,
     ) -> StreamWriter:
-        """Recover the stream and open a writer. `lock` is released when the writer ends or cannot be opened.
-
-        - `policy`: derives the writer's policy from the stored one.
-        - `status`: flags for the writer's segments.
-        """
+        """Recover the stream and open a writer. The stream's write lock, `lock`, is released when the writer ends or
+        cannot be opened. The function `policy` derives the writer's settings from the stream's stored policy, and
+        `status` gives the flags to set in each new segment's metadata."""
         try:
             stored, schema = await self.settings.policy_and_schema()
         except BaseException:
@@ -253,9 +251,9 @@ class Stream:
         return await self.retain(stored or RetentionPolicy(), in_force)
 
     async def retain(self, policy: RetentionPolicy, in_force: Callable[[], Awaitable[bool]] | None = None) -> Retained:
-        """Apply a retention policy once. Segments are kept if the callback `in_force` says that it no longer applies.
+        """Apply a retention policy once. Segments are kept if `in_force()` reports that the policy no longer applies.
 
-        Read the policy after loading the stream, or it could belong to a deleted stream of the same name.
+        Callers must read the policy after loading the stream, to avoid using that of a deleted stream of the same name.
         """
         runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=in_force)
         if policy.age_limit is not None:
@@ -280,7 +278,7 @@ class Stream:
 
 
 async def rename_stream(context: NamespaceContext, old: str, new: str, lock_timeout: float | None) -> None:
-    """Rename a stream under its lock. This takes names, because an interrupted rename leaves no loadable stream."""
+    """Rename a stream under its write lock. Not a `Stream` method, because a half-renamed stream cannot be loaded."""
     context.check_writable()
     source, target = context.logs.paths(old), context.logs.paths(new)
     if not await context.logs.exists(old):

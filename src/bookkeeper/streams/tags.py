@@ -1,11 +1,11 @@
-"""Keeps positions unique although segment numbers are used again (spec streams §5.6). Pure.
+"""Keeps record positions unique when segment numbers are reused after a metadata restore (spec streams §5.6). No I/O.
 
-Java requires contiguous segment numbers, so they cannot skip ahead after a metadata restore as ledger ids do. Instead,
-the first segment whose number may have been used before is marked `TAGGED`, and so are all later ones. Their positions
-carry the ledger id, which is never reused. Positions in other segments keep Java's text.
+Java requires contiguous segment numbers, so they cannot skip ahead after a restore as ledger ids do. Instead, the first
+segment whose number may have been used before is flagged `TAGGED`, as are all later ones. Positions in these segments
+carry a *tag*: the segment's ledger id, which is never reused. Other positions keep Java's text format.
 
-A position depends on its *anchor*: the segment of the record before it. If the stream's segment of that number has
-another tag, the holder of the position has read a history that no longer exists.
+A position's *anchor* is the segment of the preceding record. If the segment that now has the anchor's number has a
+different tag than the position, the position refers to records that no longer exist.
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ def needs_tag(previous: SegmentMetadata | None, ledger_id: int) -> bool:
 
 
 def follows_restore(ledger_id: int) -> bool:
-    """Whether a ledger was created after the metadata had been restored."""
+    """Return whether a ledger id is in the range that is allocated only after a restore from a metadata backup."""
     return ledger_id >> BLOCK_BITS > LAST_INITIAL_BLOCK
 
 
 def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
-    """Return a position with the identity (`DLSN.tag`) of the preceding record's segment, for staleness checks.
+    """Return the position with `DLSN.tag` identifying the segment of the preceding record, so that the position can be
+    recognised as stale if a metadata restore replaces that segment.
 
-    If that is the most recently deleted segment, the oldest remaining one is used instead. If the segment is otherwise
-    unknown, the position is returned unchanged.
+    If that segment was the last one deleted, the oldest remaining one is used. Any other unknown segment leaves the
+    position unchanged.
     """
     number = _anchor(position)
     anchor = segments[0] if segments and 0 < number == segments[0].number - 1 else _numbered(segments, number)
@@ -47,8 +48,8 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
 def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
     """Return whether a position refers to segments that a metadata restore or a re-creation of the stream discarded.
 
-    For a position past the stream's end that has no ledger id, this shows only once a new segment exists, so a waiting
-    reader must check again.
+    A reader waiting past the stream's end must check again after a new segment appears: until then, a discarded
+    position that carries no ledger id cannot be detected.
     """
     tag, number = position.tag, _anchor(position)
     if tag is None or number < 1:
@@ -70,7 +71,8 @@ def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> i
 
 
 def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | None:
-    """Return where to resume from a position that a restore or re-creation of the stream made stale; None if valid."""
+    """Return where a reader should resume if a metadata restore or a re-creation of the stream has invalidated its
+    position. Return None if the position is still valid."""
     if not is_from_other_history(segments, position):
         return None
     first = _first_new_segment(segments, position)
@@ -78,7 +80,8 @@ def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | 
 
 
 def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether the ledger id that a position carries matches its segment in this list, or the preceding record's."""
+    """Return whether a position came from these segments, and not from ones lost in a metadata restore. The ledger id
+    in the position must match the segment that it points into, or the segment of the preceding record."""
     tag, numbers = position.tag, (_anchor(position), position.segment)
     return tag is not None and any(_issued_by(_numbered(segments, number), tag) for number in numbers)
 
@@ -99,13 +102,13 @@ def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
 
 
 def is_reached(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a position is valid, and the stream has been written at least up to the preceding record's segment."""
+    """Return whether a reader's position is still within the stream, which a metadata restore may have rolled back."""
     return _anchor(position) <= (segments[-1].number if segments else 0) and first_unseen(segments, position) is None
 
 
 def follows_purged_anchor(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether the segment list cannot show if a position is stale, because the record before that position was in the
-    most recently deleted segment."""
+    """Return whether the record before a position was in the segment that retention deleted last. In that case the
+    segment list alone cannot show whether the position is stale."""
     first = segments[0] if segments else None
     if first is None or first.tag is None or position.tag in (None, first.tag):
         return False

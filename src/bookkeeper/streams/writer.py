@@ -44,7 +44,7 @@ from .sender import Sender
 
 @dataclass(slots=True)
 class WriterCore:
-    """The internal interface of a writer, for front ends that enqueue records themselves: the broker and `sync`."""
+    """The internals of a `StreamWriter`, for code that enqueues records itself: the broker and the blocking API."""
 
     queue: Accumulator
     sender: Sender
@@ -63,11 +63,10 @@ class WriterCore:
             raise self.queue.refusal.with_traceback(None)
 
     def checked_row(self, payload: Payload) -> bytes:
-        """Return a payload's bytes. Raises `SchemaError` unless it is a row of a schema version known on opening.
+        """Check that a payload may be appended to the stream, and return its bytes.
 
-        Any other record would fail every typed read: readers rely on schema versions being stored before the segments
-        that use them.
-        Raises `IncorrectParameterError` for a record without a key if the stream is compacted.
+        If the stream has a schema, raises `SchemaError` unless the payload uses a version known when the writer opened,
+        as readers could not decode it. Raises `IncorrectParameterError` for a keyless record in a compacted stream.
         """
         data = checked_payload(payload)
         if self.needs_keys and key_of(data) is None:
@@ -84,7 +83,7 @@ class WriterCore:
 
     def append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
         """Queue records that the caller encodes into entries, and return a future of their positions. The caller must
-        validate them and limit the queued bytes, and must not have opened the writer with `reopen`."""
+        validate the records and apply backpressure. Do not use with a writer that reopens its stream after failures."""
         self.check()
         return self.queue.add_encoded(records).future
 
@@ -225,9 +224,9 @@ class StreamWriter:
         """Append consecutive records, wait until all are acknowledged, and return their positions and sequence ids.
 
         - `txid`: one transaction id for all records; or `txids`: one for each.
-        - `as_sets`: use record sets, which take 4 bytes per record instead of 20 and share one `txid`.
+        - `as_sets`: use DistributedLog record sets, which share one `txid` and add 4 bytes per record instead of 20.
 
-        Raises as `append`. A batch is not atomic: if the writer fails, its first records may be in the stream.
+        Raises the same errors as `append`. Not atomic: after a failure, the first records may be in the stream.
         """
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
         if self.core.schema is not None or self.core.needs_keys:
@@ -280,10 +279,10 @@ class StreamWriter:
     async def append_many(self, payloads: Iterable[Payload] | AsyncIterable[Payload]) -> int:
         """Append every item of an iterable, wait until all are acknowledged, and return their number.
 
-        - `payloads`: consumed as `pending_bytes` allows, so it may be endless. Use an asynchronous iterable for a slow
-          source: its items are sent as they arrive.
+        The iterable may be endless, because the write policy's `pending_bytes` limits how far ahead it is read. Use an
+        asynchronous iterable for a slow source: its items are sent as they arrive.
 
-        Raises as `append`, and what the iterable raises; the items before that are still written.
+        Raises the same errors as `append`, and any error of the iterable. Earlier items are still written.
         """
         check_payloads(payloads)
         count = 0
@@ -315,14 +314,14 @@ class StreamWriter:
         return await self._execute(Action.FLUSH)
 
     async def roll(self) -> None:
-        """Complete the current segment and start a new one, unless it is empty.
+        """Complete the current segment and start a new one. Does nothing if the current segment is empty.
 
-        Raises as `flush`. After `NotEnoughBookiesError` or `SegmentLimitError` the writer keeps its current segment.
+        Raises the same errors as `flush`. After `NotEnoughBookiesError` or `SegmentLimitError` the segment stays open.
         """
         await self._execute(Action.ROLL)
 
     async def mark_end(self) -> None:
-        """Seal the stream permanently and close the writer. Raises as `flush`."""
+        """Seal the stream permanently and close the writer. If the writer has failed, raises its error."""
         await self._execute(Action.SEAL)
         await self.close()
 

@@ -164,7 +164,7 @@ async def _feed(
 
 
 def _settled(future: asyncio.Future[int], started: float, count: int, now: float, result: Result) -> int:
-    """Add a completed batch of appends to the result with its last entry's latency, or raise the batch's error."""
+    """Record a finished batch of appends and its latency in `result`, and return `count`. Raises if it failed."""
     future.result()
     result.latency.record(now - started, count)
     result.entries += count

@@ -1,7 +1,6 @@
 """Benchmarks of stream appends, reads and tailing.
 
-Latency is from the call of an append, or from the append of a record, to its completion. Rates are of acknowledged
-records.
+Append latency runs until the acknowledgement, and tailing latency from the append until delivery to the reader.
 """
 
 from __future__ import annotations

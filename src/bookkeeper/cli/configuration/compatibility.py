@@ -21,7 +21,7 @@ _MISREAD_START = re.compile(rb"\xff\xfe|\xfe\xff|\xef\xbb\xbf[^#!\r\n]")
 
 
 def has_cookie(root: str) -> bool:
-    """Return whether a bookie, or the first bookie of `--instances`, has used this directory."""
+    """Return whether a directory, or its `instance-1` subdirectory (see `--instances`), holds a bookie's cookie."""
     return any(os.path.exists(Path(root, part, CURRENT, VERSION_FILE)) for part in ("", "instance-1"))
 
 
@@ -53,7 +53,7 @@ def _literal(roots: list[str]) -> str:
 
 
 def _earlier_reading(text: str) -> ServerConfiguration | None:
-    """Parse a settings file's directories as releases up to 0.1 did. Return None if they refused the file."""
+    """Parse directory settings as releases up to 0.1 did, to detect changed paths. Return None on a syntax error."""
     values: dict[str, str] = {}
     pending = ""
     for raw in text.removeprefix("\ufeff").splitlines():

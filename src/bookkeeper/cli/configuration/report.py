@@ -61,7 +61,7 @@ class Report:
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """Collect the error and the logged warnings of one check, so that the others still run."""
+        """Wrap one configuration check, adding its error and logged warnings to the report instead of raising."""
         handler, logger = BufferingHandler(capacity=1 << 20), logging.getLogger("bookkeeper")
         handler.setLevel(logging.WARNING)
         logger.addHandler(handler)

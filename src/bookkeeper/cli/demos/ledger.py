@@ -256,7 +256,7 @@ async def _verify(runtime: Runtime, uri: str, ledger_id: int, source: Path, ackn
 
 
 async def _corrupt_everywhere(cluster: LocalCluster, source: Path) -> None:
-    """Flip a bit of one entry in every replica's entry log, to see that it is noticed."""
+    """Flip a bit in every on-disk replica of one entry, so that the demo can show that corruption is detected."""
     target = next(line for line in lines(source) if len(line) > 30)
     running = [bookie for bookie in cluster.bookies if bookie.running]
     for bookie in running:

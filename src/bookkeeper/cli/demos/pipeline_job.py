@@ -67,7 +67,7 @@ class PipelineInput:
 
     @classmethod
     def of(cls, lines: Iterable[bytes], directory: Path) -> PipelineInput:
-        """Write the numbered lines and the Spark job's parameters below `directory`, and return the expected output."""
+        """Write the demo's input files and job parameters under `directory`, and return the results to expect."""
         numbered = [
             (n, line.rstrip(b"\n").decode(errors="backslashreplace")) for n, line in enumerate(islice(lines, MAX_LINES))
         ]

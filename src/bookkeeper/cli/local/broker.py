@@ -20,7 +20,7 @@ DEFAULT_PORT = 9092
 
 @asynccontextmanager
 async def local_broker(cluster: LocalCluster, port: int | None) -> AsyncIterator[str]:
-    """Serve `/streams` to Kafka clients with the first bookie's credentials. Yields a line with the address."""
+    """Run a Kafka broker for a local cluster's `/streams` namespace, and yield its `bootstrap.servers=...` setting."""
     if port is None:
         port = DEFAULT_PORT if is_free(DEFAULT_PORT) else free_port()
     values = {"listeners": f"PLAINTEXT://{HOST}:{port}", "group.initial.rebalance.delay.ms": "0"}

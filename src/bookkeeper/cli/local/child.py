@@ -1,9 +1,7 @@
-"""A command that does not outlive its parent: `python -m bookkeeper.cli.local.child PARENT COMMAND...`.
+"""Runs a command that must not outlive its parent: `python -m bookkeeper.cli.local.child PARENT COMMAND...`.
 
-COMMAND is one of `bookkeeper`, or `--exec` and a program.
-
-The kernel sends this process SIGTERM when the parent ends, however it ends, SIGKILL included: a bookie stops in order.
-On systems without Linux's `prctl`, a watchdog process sends the signal.
+COMMAND is a `bookkeeper` subcommand, or `--exec` followed by any program. When the parent exits, even by SIGKILL, the
+kernel sends the command SIGTERM, so a bookie shuts down cleanly. Without Linux's `prctl`, a watchdog process sends it.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ POLL_SECONDS = 0.5
 
 
 def _start_watchdog(parent: int) -> None:
-    """Fork a process that terminates this one when `parent` exits. A thread would not survive `--exec`."""
+    """Fork a watchdog that terminates this process when `parent` exits. Unlike a thread, it survives `exec`."""
     command = os.getpid()
     if os.fork():
         return

@@ -187,7 +187,7 @@ class LocalCluster:
             self._lock = -1
 
     def _member(self, number: int) -> BookieProcess:
-        """Return the id, port and directory of the local bookie with this number. One that has run keeps its port."""
+        """Return the id, port and directory of local bookie `number`. A bookie that has run before keeps its port."""
         directory = self.directory / f"b{number}"
         wanted = self.port_base + number - 1 if self.port_base else 0
         port = _known_port(directory / "bk_server.conf")

@@ -11,7 +11,7 @@ from .cluster import LocalCluster
 
 
 def local_console(cluster: LocalCluster) -> AbstractAsyncContextManager[str]:
-    """Serve the console with the first bookie's credentials, on the default port if it is free. Yields its URL."""
+    """Return a context manager that serves the web console for a local cluster and yields the console's URL."""
     config = Sources(cluster.bookies[0].configuration).load(**{**cluster.settings, "metadataServiceUri": cluster.uri})
     port = ConsoleOptions().port
     return serve_console(cluster.runtime, config, ConsoleOptions(port=port if is_free(port) else 0, interval=2))

@@ -101,9 +101,9 @@ def verify(file: BinaryIO) -> Contents:
 async def back_up(
     runtime: Runtime, driver: MetadataDriver, uri: str, path: Path, namespaces: Sequence[str] | None = None
 ) -> tuple[Contents, list[str]]:
-    """Write a backup; returns its contents and the namespaces left out because they belong to another cluster.
+    """Back up a cluster's metadata. Return the backup's contents, and the skipped namespaces of other clusters.
 
-    `namespaces`: None searches the whole store. Raises `MetadataError`, `OSError`.
+    If `namespaces` is None, the whole store is searched for stream namespaces. Raises `MetadataError` and `OSError`.
     """
     if not await driver.admin.exists():
         raise NotInitialized(f"there is no cluster at {uri}; check the address")
@@ -196,11 +196,8 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
 
 
 async def _read_with_open_ledgers(driver: MetadataDriver, namespace: str) -> tuple[list[TreeNode], dict[int, Ledger]]:
-    """Read a namespace and the ledgers of its open segments, without which no writer can open the restored streams.
-
-    A writer deletes an empty segment with its ledger. If that happens in between, the namespace is read again. A ledger
-    that is missing both times is missing in the cluster too.
-    """
+    """Return a namespace's metadata nodes and the ledger metadata of its open segments, which writers need after a
+    restore. Reads again if a ledger is missing, because a writer may just have deleted an empty segment."""
     missing: set[int] = set()
     for _ in range(ATTEMPTS):
         nodes, ids = await read_namespace(driver.tree, namespace), []
@@ -236,7 +233,7 @@ async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
 
 
 def _ledger(ledger_id: int, data: bytes, ctime_ms: int) -> Ledger:
-    """Build a ledger's backup record, adding the creation time to its metadata if that can be re-encoded exactly."""
+    """Build a ledger's backup record. The creation time is added to metadata that can be re-encoded without loss."""
     try:
         metadata = ledger_format.parse(data, ledger_id, ctime_ms)
         if ctime_ms >= 0 and ledger_format.serialize(metadata) == data:

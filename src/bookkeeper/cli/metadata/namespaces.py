@@ -79,10 +79,9 @@ def _is_stream(path: str) -> bool:
 
 
 async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
-    """Return the persistent metadata nodes below `top`, without nested namespaces and nested streams' contents.
+    """Read the persistent metadata nodes below the path `top` for a backup, reusing those already in `known`.
 
-    Writers' notes of the ledgers they are creating (intents) are left out too, because they change with every segment
-    roll. Nodes in `known` are not read again.
+    Omits nested namespaces, the contents of nested streams, and the short-lived records of ledgers being created.
     """
     found: Nodes = {}
     level = [top]
@@ -100,7 +99,8 @@ async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
 
 
 def _significant(nodes: Nodes) -> dict[str, Node | bytes]:
-    """Return what two reads must agree on. Compaction keeps adding drafts, and rewrites unchanged truncation marks."""
+    """Return the metadata to compare between two reads to detect a concurrent change. Leaves out what compaction
+    changes constantly: its nodes for unfinished ledgers, and the versions of truncation records."""
     return {
         path: node.data if "/.retention/" in path else node
         for path, node in nodes.items()

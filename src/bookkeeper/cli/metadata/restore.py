@@ -99,8 +99,8 @@ async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None
 
 
 def _add_missing(saved: dict[str, dict[str, Any]], record: dict[str, Any]) -> None:
-    """Restore bookies' group assignments from the backup `saved` into the current mapping `record`. Existing
-    assignments are kept, because they may be newer and Pulsar shares the mapping."""
+    """Add the backup's bookie-to-group assignments to the current ones, for bookies that have no group. Existing
+    assignments are kept, because they may be newer or made by Pulsar."""
     listed = {bookie for members in record.values() for bookie in members}
     for group, members in saved.items():
         record.setdefault(group, {}).update({bookie: info for bookie, info in members.items() if bookie not in listed})

@@ -38,7 +38,7 @@ def settings_for_removal(conf: Path | None) -> ServerConfiguration:
 
 
 def required(sources: Sources) -> Sources:
-    """End the command if it has no settings: the defaults would describe some other bookie."""
+    """Return the bookie's settings, or exit if the user gave none, as the defaults could point to the wrong bookie."""
     if sources.empty:
         fail("no bookie settings: pass --conf with the bookie's bk_server.conf, or set BOOKIE_CONF", EXIT_USAGE)
     return sources

@@ -141,7 +141,7 @@ def _listed(directories: str) -> list[str]:
 
 
 def _print_done(bookie: str, done: str, as_json: bool) -> None:
-    """Report a changed cookie only with --json, because Java's shell prints nothing."""
+    """With --json, print what was done to a bookie's cookie. Otherwise print nothing, like Java's shell."""
     if as_json:
         print_json({"bookie": bookie, "cookie": done})
 

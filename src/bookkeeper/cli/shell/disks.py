@@ -139,8 +139,8 @@ async def _unused(runtime: Runtime, bookie: OfflineBookie) -> list[str]:
 
 @asynccontextmanager
 async def _stopped(runtime: Runtime, config: ServerConfiguration, root: str) -> AsyncIterator[OfflineBookie]:
-    """Lock a bookie's files, check that it is stopped, and yield it. The checks skip `root`, the directory being
-    removed or restored, because its disk may be unreadable."""
+    """Lock a bookie's files, check that the bookie is stopped, and yield it. `root` is the directory being removed or
+    restored, which is not checked because its disk may be unreadable."""
     print_notice(f"target: {root}")
     with exclusive(config):
         async with open_bookie(runtime, config, any_cluster=True) as opened:

@@ -145,7 +145,7 @@ def with_settings(store: SparkClusterOptions, flag: str, typed: list[str] | None
 
 
 def announce(store: SparkClusterOptions, options: ReadOptions, action: str) -> None:
-    """Print the cluster that a Spark job will change. Exits if settings file and environment disagree about it."""
+    """Print which cluster a Spark job will change. Exit if the settings file and environment name different ones."""
     store.cluster.target()
     print_notice(f"{action} in {options.uri}")
 
@@ -193,10 +193,7 @@ def storage(conf: list[str] | None) -> AbstractContextManager[None]:
 
 
 def write_rows(rows: DataFrame, output: str | None) -> None:
-    """Write a report's rows as Parquet if `output` is given.
-
-    Spark takes a path without a scheme for one of its default file system, which here is this machine's.
-    """
+    """Write a report's rows as Parquet to `output`, if given. A path without a URI scheme is a local path."""
     if output is None:
         return
     from ...spark.files import locate

@@ -34,10 +34,8 @@ class NamespaceOptions:
     namespace: NamespaceOption = DEFAULT_NAMESPACE
 
     def target(self) -> str:
-        """Describe the namespace and its metadata store for a message to the user.
-
-        Destructive commands call this first: it exits if the environment selects another cluster than `--conf`.
-        """
+        """Describe the namespace and its metadata store, to show the user what a destructive command will affect. Exits
+        if the environment and `--conf` select different clusters."""
         return f"{self.namespace} at {self.cluster.target()}" if self.namespace.startswith("/") else self.namespace
 
     def describe(self, name: str) -> str:

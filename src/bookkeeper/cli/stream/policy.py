@@ -208,7 +208,7 @@ def _text(value: object) -> str:
 
 
 async def _check_groups(namespace: Namespace, names: Sequence[str]) -> None:
-    """Refuse an empty bookie group, which would stop every writer at its next segment."""
+    """Raise `ConfigurationError` if a named bookie group has no bookies, as writers could not create segments."""
     if not (wanted := set(names) - {ALL}):
         return
     placement = namespace.client.context.placement
@@ -227,10 +227,8 @@ def _over(own: StreamPolicy, inherited: StreamPolicy) -> StreamPolicy:
 
 
 def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> StreamPolicy:
-    """Apply changes to a stream policy.
-
-    A changed section, such as retention, starts from its effective values, as it replaces the inherited one whole.
-    """
+    """Return a stream's policy with the command's option values applied. A section, such as retention, is inherited
+    only as a whole, so a section that the stream lacks is copied from `inherited` before it is changed."""
     groups: dict[str, Any] = {"codec": values.get("codec", own.codec)}
     for group in ("retention", "replication", "write"):
         current = getattr(own, group) or getattr(inherited, group)
@@ -262,7 +260,7 @@ def _changed_compaction(current: CompactionPolicy | None, values: Mapping[str, A
 
 
 async def _check_compaction(namespace: Namespace, name: str, policy: StreamPolicy) -> None:
-    """Refuse a change of compaction that a broker would undo, or that a running one could not read."""
+    """Refuse a compaction change if a topic's `cleanup.policy` controls the stream, or a running broker is too old."""
     stream = namespace.context.logs.paths(name).name
     topic = (await Topics(namespace).stored()).get(stream.partition("/")[0])
     if topic is not None and not topic.adopted and stream in topic.streams:

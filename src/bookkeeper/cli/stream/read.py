@@ -163,7 +163,7 @@ def _line(record: Record) -> bytes:
 
 
 def _keyed_format(tombstones: bool) -> Callable[[Record], bytes]:
-    """Return the function that renders a record for `--keys`. It warns once if a deletion looks like a value."""
+    """Return a function that formats a record as a line of tab-separated key and value, for `--keys`."""
     warned = False
 
     def render(record: Record) -> bytes:

@@ -1,1 +1,1 @@
-"""Segments of streams as Parquet files (spec streams §18). `jobs.offloading` makes them, `streaming` reads them."""
+"""Support for storing offloaded stream segments as Parquet files (spec streams §18)."""

@@ -172,7 +172,7 @@ def _prepare(options: ReadOptions, target: Output | None, append: bool, resume: 
 
 
 def plan_export(options: ReadOptions, output: str = "", *, append: bool = False, resume: bool = False) -> Plan:
-    """Return what an export would write, without changing anything. Raises as `plan_read`, and `ExportError`."""
+    """Return what an export would write, changing nothing. Raises `ExportError` and the errors of `plan_read`."""
     return _prepare(options.without_recovery(), Output(output) if output else None, append, resume).plan
 
 

@@ -19,7 +19,7 @@ class Planned(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The totals of one ledger over the files that an export wrote."""
+    """The number of entries and payload bytes that an export wrote for one ledger, summed over all files."""
 
     entries: int
     payload_bytes: int

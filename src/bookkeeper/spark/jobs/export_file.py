@@ -44,7 +44,7 @@ SUMS = b"bookkeeper.sums"
 
 
 class Sums:
-    """Checksums of entries in order: CRC-32C over ledger ids, over entry ids (int64, little-endian), over payloads."""
+    """Running CRC-32C checksums that verify an export file: one each for its ledger ids, entry ids and payloads."""
 
     def __init__(self) -> None:
         self.rows = 0

@@ -1,8 +1,8 @@
-"""Exports a stream as Parquet files with the columns of a batch read, so a typed stream keeps its types.
+"""Exports a stream as Parquet files with the same columns and types that `spark.read` returns for the stream.
 
     OUTPUT/part-<first sequence id>-<last sequence id>.parquet
 
-The manifest is that of a ledger export, without ledgers. Its summary has the sequence id at which `append` continues.
+A manifest lists the files, and stores the sequence id at which a later export with `append` continues.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _RECORD = ("sequence_id", "timestamp", "key", "headers")
 
 
 class StreamExport:
-    """The plan of a stream's export. Changes nothing. Raises `OptionError`, `ExportError`, `StreamNotFoundError`."""
+    """Plans a stream's export without writing anything. Raises `OptionError`, `ExportError`, `StreamNotFoundError`."""
 
     def __init__(self, options: Mapping[str, str], output: str, *, append: bool = False, resume: bool = False) -> None:
         given = {key.lower(): value for key, value in options.items()}
@@ -89,10 +89,8 @@ class StreamExport:
                 )
 
     def lost(self, missing: int, expected: int, first: int) -> int:
-        """Return how many of the `missing` sequence ids were lost, and not removed by compaction.
-
-        The export should start at the sequence id `expected`, and its first record has the id `first`.
-        """
+        """Return how many of the `missing` records of an export were lost rather than removed by compaction. `expected`
+        is the sequence id at which the export should start, and `first` is the one at which it does."""
         reads = self._reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             if all(each.survivors is None for each in here.run(here.client.info(self.stream)).segments):

@@ -503,7 +503,7 @@ class Run:
         return bool(self._streams(stream))
 
     def _streams(self, name: str) -> Sequence[str]:
-        """Return the partitions of the topic with this name, or else the stream if it exists."""
+        """Return the existing streams that `name` refers to: all partitions if it is a topic, otherwise at most one."""
         if topic := self._call(lambda namespace: listed_topic(namespace, name)):
             return topic.streams
         return [name] if self._call(lambda namespace: namespace.exists(name)) else []
@@ -515,7 +515,7 @@ class Run:
         self._call(lambda namespace: namespace.context.settings(stream).evolve_schema(row, convert=True))
 
     def _hidden_topic(self) -> list[str]:
-        """Return a warning if the target stream has a topic's name, as that topic's consumers will not see the rows."""
+        """Return a warning if the target stream shares its name with a topic whose consumers will not see the rows."""
         name = self._plan.stream
         topic = (self._call(lambda namespace: Topics(namespace).stored()) or {}).get(name)
         if topic is None or name in topic.streams or name not in self._streams(name):

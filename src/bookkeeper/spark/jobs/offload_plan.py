@@ -12,7 +12,7 @@ from ...streams.retention.offloaded import Offloaded
 
 
 class Deletion(NamedTuple):
-    """The oldest segments of a stream, whose ledgers are to be deleted."""
+    """The oldest segments of a stream, whose ledgers an offload job plans to delete."""
 
     segments: list[SegmentMetadata]
     reason: str | None

@@ -155,7 +155,7 @@ class OffloadReport:
 
     @property
     def bytes(self) -> int:
-        """Payload bytes of the planned segments."""
+        """The total payload bytes of the segments selected for offloading."""
         return sum(each["bytes"] for each in self.planned)
 
     @property
@@ -361,7 +361,7 @@ def _refuse(problems: Iterable[str]) -> None:
 
 
 async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMetadata]:
-    """Delete the ledgers in an offload plan, except any that a subscriber now needs, and return their segments."""
+    """Delete offloaded segments' ledgers as planned, unless a subscriber needs them. Return the segments freed."""
     unread = await _unread(namespace, plan.name)
     read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
     if len(read) < len(plan.doomed):

@@ -100,7 +100,7 @@ class RebuildReport:
 
     @property
     def done(self) -> bool:
-        """Whether every ledger found has metadata, or its metadata could be inferred."""
+        """Whether every ledger found on the bookies either has metadata or can have it reconstructed."""
         return "undecided" not in self.statuses
 
     def as_dict(self) -> dict[str, Any]:
@@ -239,10 +239,8 @@ class _LedgerRebuild:
         return [bookie for bookie, _ in some], held.tolist()
 
     async def _without_tail(self, holders: Sequence[BookieId], held: list[int], digest: Digest) -> list[int]:
-        """End a ledger before the first entry that no bookie has.
-
-        Raises `_UndecidedError` if that entry was confirmed, or `end_at_gaps` is not set.
-        """
+        """Cut off `held`, which says which bookies store each entry, at the first entry that no bookie has. Raises
+        `_UndecidedError` instead if that entry was confirmed, or if `end_at_gaps` is not set."""
         if 0 not in held:
             return held
         gap = held.index(0)
@@ -255,7 +253,7 @@ class _LedgerRebuild:
     # --- digest and password ---
 
     async def _digest(self, holders: Sequence[BookieId], held: Sequence[int]) -> tuple[DigestType, Digest, bytes]:
-        """Find the digest type that verifies the ledger's first entry. Only a MAC also identifies the password."""
+        """Return the digest type, digest and password that verify entry 0. The password is a guess except with MAC."""
         candidates = [
             (kind, digest_for(kind, password), password)
             for kind in (DigestType.CRC32C, DigestType.CRC32, DigestType.MAC, DigestType.DUMMY)
@@ -267,7 +265,7 @@ class _LedgerRebuild:
     async def _entry(
         self, entry_id: int, holders: Sequence[BookieId], held: Sequence[int], digests: Sequence[Digest]
     ) -> bytes:
-        """Read a raw entry from the first bookie whose replica matches one of the digests."""
+        """Return the raw bytes of the first replica of an entry that passes one of the candidate digest checks."""
         for number, bookie in enumerate(holders):
             if held[entry_id] >> number & 1:
                 reply = await self._replicas.one(bookie, entry_id)

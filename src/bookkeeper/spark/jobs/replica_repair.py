@@ -125,10 +125,9 @@ class MendPlan:
 
 
 def rows_of(place: str) -> str:
-    """Return the location of a scrub's results: `place` itself, or the last finished scrub in a state directory.
-
-    Raises `JobError` if no scrub has finished there, and `OptionError` for an invalid location.
-    """
+    """Return the location of the scrub results to repair from. If `place` is a scrub state directory, this is its last
+    finished scrub; otherwise it is `place`. Raises `JobError` if no scrub has finished, `OptionError` for a bad
+    path."""
     state = State(place, rows_too=True)
     scrub = state.newest()
     return locate(state.location if scrub is None else join(state.location, f"{scrub.name}/rows")).hadoop

@@ -94,7 +94,7 @@ def dataframe_job(job: Job) -> Job:
 
 
 def parallelism(spark: SparkSession) -> int:
-    """Return Spark's default number of tasks, which Spark Connect reveals only by running that many."""
+    """Return Spark's default parallelism. Spark Connect does not expose it, so there a small job measures it."""
     if is_connect(spark):
         return int(spark.range(1).selectExpr("spark_partition_id()").collect()[0][0]) + 1  # the last one has the row
     return spark.sparkContext.defaultParallelism
@@ -187,7 +187,7 @@ def on_units(
     options: ReadOptions,
     schema: StructType | str,
 ) -> DataFrame:
-    """Return a lazy DataFrame of the rows that `work(session, unit)` yields, with one task per unit."""
+    """Return a lazy DataFrame that runs `work` on each item of `units` in its own task, and has the rows yielded."""
     if not units:
         return spark.createDataFrame([], schema)
 

@@ -88,7 +88,7 @@ Row = tuple[Any, ...]
 
 
 class _Finding(NamedTuple):
-    """A problem with one entry, before consecutive entries are merged into a row."""
+    """A problem that a scrub found with one entry. Those of consecutive entries are merged into one report row."""
 
     entry_id: int
     bookie: str | None
@@ -193,7 +193,7 @@ def scrub(
     work: ScrubRun | None = None,
     on_progress: OnProgress | None = None,
 ) -> ScrubReport:
-    """Scrub the selected ledgers, or run the existing plan `work`. Raises the errors of `plan_scrub`."""
+    """Verify the selected ledgers' replicas and return a report. Calls `plan_scrub` unless given a plan in `work`."""
     mine = work or plan_scrub(options, choice, state)
     counter = Counter(spark)
     plan = mine.plan

@@ -1,7 +1,7 @@
-"""Starts a query that writes a stream exactly once, in any output mode.
+"""Starts a Structured Streaming query that writes to a stream exactly once, in any output mode.
 
-Spark refuses `update` mode for Python sinks. Its batches become batch writes with the identity that the streaming sink
-gives them: the query's id, the batch id, and a fingerprint of the source offsets.
+Spark refuses `update` mode for Python sinks, so in that mode each micro-batch is written as a batch write. As in the
+streaming sink, a replay is recognised by the query id, the batch id and a fingerprint of the source offsets.
 """
 
 from __future__ import annotations

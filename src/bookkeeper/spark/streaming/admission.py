@@ -124,8 +124,8 @@ def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
 
 
 def _fill(parts: Sequence[Backlog], limits: Limits, room: float) -> int:
-    """Return how many unread entries of one stream or ledger a micro-batch takes: the first, plus as many more as fit
-    into `room`, which is a fraction of the batch's size limits."""
+    """Return how many unread entries of one stream or ledger to put in a micro-batch. The first entry is always taken,
+    and further entries may use up to the fraction `room` of the batch's size limits."""
     taken = 1
     for number, part in enumerate(parts):
         count = part.entries - (number == 0)

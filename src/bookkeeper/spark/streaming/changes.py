@@ -23,7 +23,7 @@ def report_loss(options: StreamOptions, source: str, why: str) -> None:
 
 
 class SourceChanges:
-    """Detects schema changes and overwrites of a query's streams. Raises with `failOnSourceChange`, else logs once."""
+    """Reports schema changes and overwrites of a query's streams: raises if `failOnSourceChange` is set, else logs."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options

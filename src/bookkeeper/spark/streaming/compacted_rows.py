@@ -1,8 +1,8 @@
-"""Reads parts of compacted segments on an executor (spec streams §10.7).
+"""Reads ranges of compacted segments on an executor (spec streams §10.7).
 
-A part is given by original positions, which no compaction changes. The task reads the planned ledger while it exists,
-because a newer one lacks the keys that were updated beyond the planned end. Once it is deleted, the task continues in
-its replacement.
+Ranges are given as record positions, which compaction preserves. A task reads the ledger chosen at planning time,
+because a later compaction drops records whose keys were updated after the end of the read. If that ledger is deleted,
+the task continues in the ledger that replaced it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .stream_options import StreamOptions
 
 
 class CompactedReader:
-    """Reads the surviving records for one task."""
+    """Reads the records of compacted segments as Arrow batches, for one Spark task."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -44,7 +44,7 @@ class CompactedReader:
             return connected.run(self._current(connected.client, part)) is not None
 
     def batches(self, part: SegmentSlice) -> Iterator[pa.RecordBatch]:
-        """Yield the records of a part, and report as lost those that truncation or deletion has removed."""
+        """Yield a slice of a compacted segment as Arrow batches. Report data loss if it was truncated or deleted."""
         options, reads, tally, deleted = self._options, self._options.reads, ReadStats(), None
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
             while True:  # repeats once for each compaction that overtakes the read
@@ -77,7 +77,7 @@ class CompactedReader:
         return None
 
     async def _ranges(self, namespace: Namespace, segment: SegmentMetadata, part: SegmentSlice) -> list[EntryRange]:
-        """Return the entries of the segment's ledger that can hold records of the part."""
+        """Return the entry ranges to read from a compacted ledger to get the records of a slice of its segment."""
         assert segment.cleaned is not None
         assert segment.survivors is not None
         assert part.stop is not None

@@ -17,14 +17,14 @@ from .stream_options import StreamOptions
 
 
 class LedgerPlanner(Planner):
-    """Follows a fixed list of ledgers without fencing their writers."""
+    """Plans the micro-batches of a streaming query that tails a fixed list of ledgers without fencing them."""
 
     def __init__(self, client: BookKeeper, options: StreamOptions) -> None:
         super().__init__(client, options)
         self._ledgers: dict[str, Snapshot] = {}
 
     async def _refresh(self, name: str) -> int:
-        """Return the number of readable entries of a ledger."""
+        """Reload a ledger's state unless it is known to be closed, and return its number of readable entries."""
         ledger = self._ledgers.pop(name, None)
         if ledger is None or not ledger.metadata.closed:
             ledger = await snapshot_by_id(self._client, int(name), self._options.reads)

@@ -32,7 +32,7 @@ class Planner(ABC):
 
     @abstractmethod
     async def positions(self, wanted: RequestedOffsets) -> Positions:
-        """Resolve starting or ending options to a position in each stream or ledger. Raises if one does not exist."""
+        """Resolve a read's requested offsets to a position per stream or ledger. Raises if a source does not exist."""
 
     @abstractmethod
     async def _poll(self, start: Offset) -> tuple[Positions, Positions]:
@@ -51,7 +51,7 @@ class Planner(ABC):
         """Split the data between two positions of each stream or ledger into tasks."""
 
     async def commit(self, reached: Offset) -> None:  # noqa: B027
-        """Store the query's position in each stream as that of the subscriber in the option `sourceId`, if set."""
+        """Hook for saving a query's progress as a stream subscriber's position. The base class does nothing."""
 
     async def initial_offset(self) -> Offset:
         """Return where a new query starts."""

@@ -100,7 +100,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return self._driver.run(lambda planner: planner.initial_offset()).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """Tell Spark whether micro-batches are limited in size. Spark takes one limit, but the planner applies all."""
+        """Return a micro-batch size limit for Spark, which accepts only one. `Planner` enforces all configured ones."""
         from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows, ReadMinRows
 
         limits = self._options.limits
@@ -161,7 +161,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
 
 class RefusedQuery(DataSourceStreamReader):
-    """A reader whose every method raises an option error, which Spark would hide if `streamReader` raised it."""
+    """A stand-in reader that raises the error for invalid options, because Spark hides errors from `streamReader`."""
 
     def __init__(self, error: BookKeeperError) -> None:
         self._error = error
@@ -178,7 +178,7 @@ class RefusedQuery(DataSourceStreamReader):
         return []
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:  # noqa: ARG002
-        """Raise the error about invalid options in a task, whose reader Spark creates separately from the driver's."""
+        """Raise the error that the query's invalid options caused, instead of reading any rows."""
         with plain_errors():
             raise self._error
 

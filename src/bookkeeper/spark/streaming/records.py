@@ -1,6 +1,6 @@
-"""The columns of stream records, and the conversion of ledger entries to them (spec streams §17.2).
+"""Defines the DataFrame columns of a stream, and decodes ledger entries into them (spec streams §17.2).
 
-docs/spark.md describes the columns. Only offloaded files have `event_time`, the record's own time, and `raw_payload`.
+docs/spark.md describes the columns. Two more, `event_time` and `raw_payload`, exist only in offloaded Parquet files.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ _LITERALS: dict[str, tuple[str, Callable[[str], Any], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class RowCondition:
-    """A condition of the option `where` on a typed stream's column or struct field, with literals of that type."""
+    """A condition from the `where` option, bound to a column or struct field of a stream's row schema."""
 
     path: tuple[str, ...]
     kind: DataType

@@ -1,8 +1,8 @@
-"""Finds where a limited micro-batch ends in each stream, if necessary within an entry.
+"""Finds where a size-limited micro-batch ends in each stream, if necessary within an entry.
 
-An entry can hold thousands of records. If a batch took whole entries, one stream would run ahead of the others, and a
-watermark would drop their rows. Counting a backlog reads the entries at its ends. A segment that is read from its
-archive is estimated: the driver would have to scan a file for each batch, and lacks the session's storage credentials.
+An entry can hold thousands of records. If a batch took whole entries, one stream would run ahead, and a watermark would
+drop the other streams' rows. Unread records are counted by reading the first and last unread entries. Counts in
+offloaded segments are estimated: the driver would have to scan a file per batch, and lacks the storage credentials.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> lis
 
 
 async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -> DLSN:
-    """Return the position after the given number of a segment's unread records."""
+    """Return the position at which a micro-batch ends if it takes this many of a segment's unread records."""
     layout, unread, segment = stream.layout, part.range, part.range.extent.segment
     if not records:
         return layout.position(segment.number, unread.first, unread.first_slot)

@@ -38,7 +38,7 @@ NAMING = ("stream", "streams", "streamPattern", *NAMING_TOPICS)
 
 @dataclass(frozen=True, slots=True)
 class TypedRead:
-    """The columns of a read of typed streams."""
+    """The columns to decode, filter and output when Spark reads streams that have a row schema."""
 
     row: DataType
     """The columns to decode from the stored rows."""
@@ -111,9 +111,9 @@ class StreamOptions:
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool | None, typed: bool = False) -> StreamOptions:
-        """Validate the options of a read. Raises `OptionError`.
+        """Parse and validate the options of a read. Raises `OptionError`.
 
-        `streaming` is None while Spark only asks for the schema. With `typed`, `where` may name stored columns.
+        `streaming` is None while Spark only asks for the schema. `typed` lets `where` use the stream's schema columns.
         """
         given = OptionValues(options)
         kind = STREAMS if selects_streams(options) else LEDGERS
@@ -172,7 +172,7 @@ def row_mode(options: Mapping[str, str]) -> str:
 
 
 def columns_of(options: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the columns of an untyped read of streams. Raises `OptionError`."""
+    """Return the column names that the options select for streams without a row schema. Raises `OptionError`."""
     return _columns(options)[0]
 
 
@@ -248,7 +248,7 @@ def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
 
 
 def _columns(options: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the columns to read, and the columns that a user's schema may name."""
+    """Return the columns that a read outputs by default, and all those that `.schema(...)` may select."""
     given = OptionValues(options)
     if given["rowMode"] == "kafka" or (given["rowMode"] == "auto" and selects_topics(options)):
         every: tuple[str, ...] = (*KAFKA_COLUMNS, HEADERS)

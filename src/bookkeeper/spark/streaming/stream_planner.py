@@ -164,8 +164,8 @@ class StreamPlanner(Planner):
         return found
 
     async def _resume(self, positions: Positions, reached: Offset | None = None) -> Positions:
-        """Reload the streams in `positions`, forget all others, and return where reading continues in each. If the
-        query's current offset (`reached`) is given, also report streams that were overwritten since."""
+        """Return the position at which reading resumes in each stream in `positions`, after reloading its metadata. If
+        the query's current offset (`reached`) is given, also report streams overwritten since that offset."""
         starts = {}
         for name, position in positions.items():
             try:

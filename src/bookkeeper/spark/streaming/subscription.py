@@ -14,7 +14,7 @@ NAMING = ("topic", "subscribe", "subscribePattern")
 
 
 def topic_partition(stream: str) -> tuple[str, int]:
-    """Return the topic and the partition of a subscribed stream. A topic's name has no slash."""
+    """Split a stream name of the form `TOPIC/PARTITION` into topic and partition. `TOPIC` alone is partition 0."""
     topic, _, partition = stream.partition("/")
     return topic, int(partition or 0)
 
@@ -28,7 +28,7 @@ class Subscription:
 
     @classmethod
     def parse(cls, given: OptionValues) -> Subscription | None:
-        """Return the subscription that the options request, or None without topics. Raises `OptionError`."""
+        """Parse the options that select Kafka topics to read. Returns None if none is set. Raises `OptionError`."""
         if "subscribePattern" in given:
             return cls(pattern=given["subscribePattern"])
         if (listed := given["subscribe" if "subscribe" in given else "topic"]) is None:

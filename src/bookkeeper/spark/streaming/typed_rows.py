@@ -1,7 +1,7 @@
-"""Reads of typed streams: which columns a read has, and their decoding from the `payload` column.
+"""Chooses the DataFrame columns for streams that have a row schema, and decodes those columns from record payloads.
 
-The columns are fixed when the DataFrame is loaded. The schema versions are looked up for each batch, after its
-segments, so they cover all its rows.
+The columns are fixed when the DataFrame is loaded. Each batch looks up the schema versions after listing its segments,
+so the version of every row in the batch is known.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ Schemas = Mapping[str, StreamSchema | None]
 
 
 def stored_schemas(given: Mapping[str, str], *, wait: bool = False) -> Schemas:
-    """Look up the schemas of the streams that the options name. `wait`: honour `waitForStream`."""
+    """Return the schemas of a read's streams. If `wait` is set, wait up to `waitForStream` for missing streams."""
     if row_mode(given) in ("native", "kafka"):
         return {}
     options = StreamOptions.parse(_without_columns(given), streaming=None, typed=True)

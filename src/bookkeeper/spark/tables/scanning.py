@@ -68,7 +68,7 @@ def _connected(options: TableOptions) -> AbstractContextManager[Connected[Any]]:
 
 
 async def plan_table(client: BookKeeper | Namespace, options: TableOptions) -> list[TablePartition]:
-    """Split a metadata table into partitions. `client` is a namespace for the stream, segment and sink tables."""
+    """Split the read of a metadata table, such as `ledgers` or `streams`, into Spark partitions."""
     if isinstance(client, BookKeeper):
         if options.table == "bookies":
             return [TablePartition()]

@@ -54,7 +54,7 @@ class TaskAppender:
         self._rows = 0
 
     async def begin(self) -> None:
-        """Start the task. The caller must end it with `finish` or `abort`."""
+        """Do nothing. This method exists so that the class has the same interface as `TaskWriter`."""
 
     async def add(self, rows: Rows) -> None:
         """Append some rows, and wait until they are acknowledged.
@@ -68,7 +68,7 @@ class TaskAppender:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> TaskResult:
-        """Close the task's stream writers and return the task's commit message. Raises the errors of `add`."""
+        """Close the task's stream writers, and return its commit message. Raises the error of a failed writer."""
         await self._close_writers()
         return TaskResult(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
 

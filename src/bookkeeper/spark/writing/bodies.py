@@ -31,15 +31,15 @@ def lengths_of(values: pa.BinaryArray) -> Int64s:
 
 
 def can_encode_in_bulk(values: pa.BinaryArray) -> bool:
-    """Return whether the payloads are enough to encode in bulk, and none exceeds the record size limit."""
+    """Return whether the payloads total enough bytes for bulk encoding to pay off, and each fits in a record."""
     lengths = lengths_of(values)
     return bool(lengths.sum() >= MIN_BULK_BYTES and lengths.max() <= LARGEST_PAYLOAD)
 
 
 def bodies(values: pa.BinaryArray, first_position: int, wanted: int) -> Iterator[tuple[memoryview, int]]:
-    """Encode payloads as records, and yield them as entry bodies of about `wanted` bytes, each with its record count.
+    """Pack payloads into ledger entry bodies of about `wanted` bytes, and yield each body with its record count.
 
-    No payload may be null or too large. Positions count from `first_position`; transaction ids are left unset.
+    No payload may be null or too large. Records are numbered from `first_position`; transaction ids are left unset.
     """
     ends = np.cumsum(lengths_of(values) + HEADER_SIZE)
     start, before = 0, 0

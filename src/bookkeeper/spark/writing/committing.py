@@ -81,7 +81,7 @@ def check_order(drafts: Drafts) -> None:
 
 
 def drafts_of(messages: Sequence[TaskResult | None]) -> dict[str, list[SegmentDraft]]:
-    """Group the unpublished segments that tasks wrote by stream, in the order of their Spark partitions."""
+    """Return, for each stream, the uncommitted segments that Spark tasks wrote, ordered by Spark partition."""
     found: dict[str, list[SegmentDraft]] = {}
     for message in sorted((each for each in messages if each is not None), key=lambda each: each.partition):
         for stream, draft in message.drafts:
@@ -103,12 +103,12 @@ async def commit(
     skip: bool = False,
     target: tuple[str, DataType | None] | None = None,
 ) -> None:
-    """Make the segments that a batch's tasks wrote visible in their streams, unless the batch is already published.
+    """Make the segments that a batch's tasks wrote visible in their streams, unless the batch is already committed.
 
     - `overwrite`: in the same transaction, truncate the streams that receive rows.
     - `merge`: limits for merging small segments first.
-    - `skip`: if this epoch is published, treat this batch as its replay without comparing them.
-    - `target`: the write's only stream and its row type, which apply even if there are no rows.
+    - `skip`: if this epoch (batch number) is already committed, skip the batch without checking that its data matches.
+    - `target`: for a write to a single stream, the stream's name and row schema. Used even if the batch has no rows.
 
     Retries transient errors for `timeout` seconds, and then raises the last one. Also raises `EpochConflictError`,
     `StagingLostError`, `EndOfStreamError`, `StreamNotFoundError`, `TxidOrderError` and `JobError`.
@@ -253,8 +253,8 @@ async def _prepare_streams(
 async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, attempt: _Attempt) -> None:
     """In output mode `complete`, truncate the sink's streams for which the new batch has no rows.
 
-    This runs before the batch is committed, so it is repeated after a crash. The streams' ends are read before the
-    sink's last commit is checked, so a stale driver cannot truncate a later batch.
+    This runs before the commit, so a retry after a crash repeats it. The truncation positions are read before checking
+    that the batch is still uncommitted, so that an outdated Spark driver cannot truncate a later batch.
     """
     marker = await namespace.last_published(key.sink)
     names = set(marker.streams if marker is not None and marker.query == key.query else ())

@@ -1,10 +1,8 @@
-"""Merges a batch's small draft segments before they are published (spec streams §17.6).
+"""Merges the small segments that a batch's Spark tasks wrote, before the batch is committed (spec streams §17.6).
 
-Each task writes its own segment, and a stream's metadata grows with their number. So the driver copies adjacent small
-drafts into a new draft of the same staging run. The originals stay unpublished and are deleted with the run, like the
-ledgers of retried tasks, so a driver crash needs no special handling.
-
-Merging is only an optimization. If it fails, the original drafts are published, and that step detects a lost run.
+Each task writes its own segment, and every segment adds to a stream's metadata. So the driver copies adjacent small
+segments into a new one. The originals stay uncommitted and are cleaned up like the ledgers of retried tasks, so a
+driver crash needs no special handling. If merging fails, the originals are committed instead.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ MAX_CONCURRENT_MERGES = 4
 
 
 class Merge(NamedTuple):
-    """A range of the unpublished segments that tasks wrote for one stream, to merge into one."""
+    """A plan to merge consecutive, uncommitted segments that Spark tasks wrote for a stream into one segment."""
 
     stream: str
     first: int
@@ -55,7 +53,7 @@ def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
 
 
 def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -> list[Merge]:
-    """Group adjacent small unpublished segments until each group reaches `target` bytes."""
+    """Return the groups of adjacent small segments to merge before the sink commits, aiming at `target` bytes each."""
     found: list[Merge] = []
     first, size, records = 0, 0, 0
     for number, draft in enumerate(drafts):

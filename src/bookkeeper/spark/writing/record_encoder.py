@@ -1,8 +1,8 @@
 """Encodes a task's records with the codec and schema of each target stream (spec streams §15.8, §17.6).
 
-A stream without segments gets the codec that its first rows need. The task encodes them with it, and the driver stores
-it in the policy before it publishes. A stream that already has unkeyed records refuses keys and headers. It drops the
-`timestamp` column of untyped rows with a warning, because such writes have always been accepted.
+For a stream without segments, the task chooses the codec that the first rows need, and the driver stores that codec
+before the rows become visible. If a stream already has unkeyed records, keys and headers are refused. The `timestamp`
+column of schemaless rows is then dropped with a warning, because such writes have always been accepted.
 """
 
 from __future__ import annotations
@@ -124,8 +124,8 @@ def _convert_hint(stream: str) -> str:
 
 
 async def check_schema(namespace: Namespace, stream: str, row: DataType | None) -> DataType | None:
-    """Check that a stream accepts rows with the schema `row`, and return the schema to encode them with. Both are None
-    for records without a schema. Raises `SchemaError`."""
+    """Check that a stream accepts rows with the schema `row`, and return the schema to encode them with. If `row` is
+    None, the stream must have no schema, and None is returned. Raises `SchemaError`."""
     schema = await namespace.schema(stream)
     if row is not None:
         try:

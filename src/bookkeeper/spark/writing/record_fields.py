@@ -80,10 +80,8 @@ class Fields:
 
 
 def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None, zone: tzinfo = UTC) -> list[tuple[str, Fields]]:
-    """Convert an Arrow batch of rows to record fields, grouped by target stream.
-
-    `zone` applies to local times. Raises `OptionError` for rows without a stream.
-    """
+    """Convert an Arrow batch of rows to record fields, grouped by target stream. Local times are interpreted in the
+    time zone `zone`. Raises `OptionError` if a row has no target stream."""
     if columns.row is not None and columns.payload is not None:
         raw = batch.column(columns.payload)
         return [

@@ -1,12 +1,12 @@
-"""Decides whether a batch is the one that its sink has already published under the same number (spec streams §17.6).
+"""Decides whether a batch is a replay of the one that its sink committed under the same number (spec streams §17.6).
 
-The fingerprint in the sink's commit marker is `INPUT rows=DIGEST`. If both batches have a known input, that decides, so
-a query may compute random values or times. Otherwise the digest of the rows decides. For a marker without a digest, it
-is computed from the published segments. In all cases the streams must be the same ones.
+Each commit stores a fingerprint, `INPUT rows=DIGEST`, where INPUT is a hash of the source offsets. If both batches have
+an INPUT, only that is compared, so a query may compute random values or times. Otherwise the row digests are compared;
+a missing digest is computed from the committed segments. Both batches must also target the same streams.
 
 A restarted query may repeat a micro-batch with other random values while its input is unknown, as in `foreachBatch`.
-With `strictReplay=false`, ` counts=DIGEST run=DIGEST` follows, and equal row counts are accepted as a replay. That is
-not proof, because a restored checkpoint can give as many rows from other input.
+With `strictReplay=false`, the fingerprint ends in ` counts=DIGEST run=DIGEST`, and equal row counts are accepted as a
+replay. That is not proof, because a restored checkpoint can give as many rows from other input.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _STORED = re.compile(
 
 
 class MicroBatch(NamedTuple):
-    """The batch of a streaming query that a write belongs to, also within `foreachBatch`."""
+    """Identifies the streaming query and micro-batch that a write belongs to, including writes in `foreachBatch`."""
 
     query: str
     number: str

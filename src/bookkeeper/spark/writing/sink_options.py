@@ -203,7 +203,8 @@ def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
 
 
 def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
-    """Map the columns of typed rows to record fields. Raises `OptionError` for a missing or mistyped column."""
+    """Return which DataFrame columns supply each record field when the sink writes rows with a schema. Raises
+    `OptionError` if a column is missing or has the wrong type."""
     types, roles = dict(columns.fields), dict(options.roles)
     for option, name in (*options.roles, *(("omitColumns", name) for name in options.omitted)):
         if name not in types:
@@ -221,7 +222,7 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
 
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
-    """Map (name, type) columns to the fields of untyped records. Raises `OptionError` if they do not fit."""
+    """Return which DataFrame column supplies each record field (payload, key and so on). Raises `OptionError`."""
     types = {name: kind for name, kind in columns if options.row_mode != "kafka" or name in KAFKA_SINK_COLUMNS}
     if options.row_mode == "kafka" and "value" not in types:
         raise OptionError(f"rowMode=kafka needs a column value; the columns are {', '.join(dict(columns))}")

@@ -176,8 +176,8 @@ class TaskWriter:
         """Whether the batch is published already: its rows are not written then."""
 
     async def begin(self) -> None:
-        """Start the task: unless the batch is already committed, start the heartbeats that keep its segments from
-        expiring. The caller must end the task with `finish` or `abort`."""
+        """Prepare to write a Spark task's rows. Unless the batch is already committed, start the heartbeats that
+        protect the uncommitted segments from cleanup. The caller must later call `finish` or `abort`."""
         self.skips = is_published(await self._namespace.last_published(self._batch.sink), self._batch)
         if not self.skips:
             self._tasks.spawn(self._keep_alive(), name="heartbeat")
@@ -199,7 +199,7 @@ class TaskWriter:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> TaskResult:
-        """Close the task's unpublished segments and return its commit message. Raises the errors of `add`."""
+        """Close the task's ledgers, and return its commit message for the driver. Raises the same errors as `add`."""
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
@@ -256,8 +256,7 @@ class TaskWriter:
         return await self._staging.open_segment(stream, policy)
 
     async def _keep_alive(self) -> None:
-        """Send heartbeats until the task or the batch ends, so that the batch's uncommitted segments do not expire. The
-        metadata node that receives them may not exist until some task first writes."""
+        """Send heartbeats until the task or the batch ends, so that the batch's uncommitted segments do not expire."""
         path = run_path(sink_path(self._namespace.path, self._batch.sink), self._batch.epoch, self._batch.run)
         while True:
             joined = self._staging

@@ -1,8 +1,8 @@
 """The `DataSourceWriter` classes for `df.write` and `writeStream` (spec streams §17.6).
 
-For each micro-batch, Spark creates a writer and sends copies of it to the tasks. Another writer, in another process,
-commits or aborts. So the first one names the staging run, and the commit messages carry that name. A batch write uses
-copies of one writer throughout.
+For each micro-batch, Spark creates a writer and copies it to the tasks, but commits or aborts with a second writer in
+another process. So the first writer chooses the name under which the batch's ledgers are tracked, and the commit
+messages pass that name to the second. A batch write uses copies of one writer throughout.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ def _task(
 
 
 def _origin(options: SinkOptions, context: TaskContext) -> MicroBatch | None:
-    """Identify the streaming micro-batch that this task belongs to, if any. Return None unless `strictReplay=false`."""
+    """Return the identity of the task's micro-batch, which `strictReplay=false` needs to recognise a replay. Return
+    None without that option, or outside a streaming query."""
     keys = "sql.streaming.queryId", "streaming.sql.batchId", "spark.jobGroup.id"
     query, number, run = map(context.getLocalProperty, keys)
     return MicroBatch(query, number, run) if query and number and run and not options.strict_replay else None
@@ -229,7 +230,7 @@ class RecordWriter(DataSourceArrowWriter):
             )
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
-        """Delete the unpublished ledgers of a failed write."""
+        """After a failed write, delete the ledgers that its tasks wrote but that were not added to a stream."""
         _abort(self._options, _results(messages), self._batch)
 
 
@@ -268,5 +269,5 @@ class QueryWriter(DataSourceStreamArrowWriter):
             )
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803
-        """Delete a failed batch's unpublished ledgers. The next batch deletes those that no commit message names."""
+        """Delete the uncommitted ledgers that a failed batch's tasks reported. The next batch deletes any others."""
         _abort(self._options, _results(messages))

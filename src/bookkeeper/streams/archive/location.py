@@ -46,7 +46,7 @@ class Location:
 
     @classmethod
     def parse(cls, address: str, setting: Setting | None = None) -> Location:
-        """Resolve an address so that it means the same in every process. Raises `LocationError`."""
+        """Parse a path or URI into an absolute location that any process can use. Raises `LocationError`."""
         match = _URI.fullmatch(address)
         if match is None:
             if not address or address.lower().startswith(tuple(f"{scheme}:" for scheme in SCHEMES)):
@@ -94,13 +94,13 @@ class Location:
 
     @property
     def hadoop(self) -> str:
-        """The address for Spark's own readers and writers, which take neither options nor percent-encoding."""
+        """This location as a Hadoop URI for Spark's file readers and writers: no query options or percent-encoding."""
         if self.is_local:
             return f"file://{self.plain_path}"
         return f"{self.scheme}://{self.host}{self.plain_path}"
 
     def join(self, name: str) -> Location:
-        """Append to the path, without encoding the name."""
+        """Return the location of `name` inside this directory. The name is not percent-encoded."""
         return replace(self, path=f"{self.path.removesuffix('/')}/{name}")
 
     def at(self, path: str) -> Location:

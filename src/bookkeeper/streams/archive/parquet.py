@@ -3,11 +3,11 @@
 A file has one row per user record, in stream order, with the `COLUMNS`. Every page has a checksum. The footer names
 the segment, the checksums of the rows and the stream's codec; files of earlier releases have no codec.
 
-With codec kv1, `payload` is the record's value, and the appended bytes are restored by encoding value, key, headers and
-event time again. Where that would give other bytes (a record without kv1 framing, a time that is no valid timestamp),
-the additional column `raw_payload` holds the original.
+For keyed streams (codec `kv1`), `payload` is the record's value, and readers restore the original bytes by encoding
+value, key, headers and event time again. Where that would give different bytes (a record without kv1 framing, an
+invalid timestamp), the additional column `raw_payload` holds the original.
 
-The file of a typed stream also has the decoded payload in the struct column `row`. It serves other tools: readers
+If the stream has a schema, the struct column `row` also holds the decoded payload, for external tools. Stream readers
 decode `payload`, and only the page checksums cover `row`.
 """
 

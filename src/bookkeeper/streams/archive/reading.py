@@ -18,9 +18,9 @@ if TYPE_CHECKING:  # these load the whole client, which Spark's planning process
 async def read_entries(
     runtime: Runtime, copy: Offloaded, start: DLSN, *, keyed: bool
 ) -> AsyncGenerator[tuple[int, StoredRecords], None]:
-    """Yield the id and the user records of each entry from `start` on. Raises `ArchiveError`.
+    """Yield each entry's id and user records from an offloaded segment's file, from `start` on. Raises `ArchiveError`.
 
-    - `keyed`: whether the stream's codec is kv1. Used only for files that do not record their codec.
+    - `keyed`: whether the stream stores records with keys. Used only for files that do not record their codec.
     """
     chunks = _chunks(copy, start, keyed)
     worker = runtime.workers("stream-archive")

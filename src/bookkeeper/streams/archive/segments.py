@@ -1,4 +1,4 @@
-"""The segment list of a stream including its offloaded segments. Pure."""
+"""Builds the list of a stream's segments, including those that were offloaded to files. No I/O."""
 
 from __future__ import annotations
 

@@ -18,12 +18,12 @@ from ..reading.starts import CLOCK_TXIDS
 
 
 class Choice:
-    """The clean and dirty segments that a policy and the subscribers allow to compact at one time."""
+    """The segments that may be compacted now, given the compaction policy and how far subscribers have read."""
 
     def __init__(
         self, segments: Sequence[SegmentMetadata], policy: CompactionPolicy, now_ms: int, unread: DLSN | None
     ) -> None:
-        """`unread` is the first position that a subscriber has still to read."""
+        """Choose the segments to compact, stopping before `unread`, the slowest subscriber's position."""
         self._policy = policy
         self._now_ms = now_ms
         completed = retained(list(takewhile(lambda each: each.completed, segments)))
@@ -39,13 +39,13 @@ class Choice:
         """The number of the segment from which a broker may recover the state of its producers."""
 
     def is_due(self, dirty_bytes: int) -> bool:
-        """Return whether the dirty segments are large or old enough to be compacted."""
+        """Return whether the segments that are not yet compacted are large or old enough to start a compaction."""
         total = dirty_bytes + sum(each.cleaned.bytes for each in self.clean if each.cleaned)
         return dirty_bytes > self._policy.min_dirty_ratio * total or self._max_lag_left() <= 0
 
     @property
     def due_in(self) -> float:
-        """Seconds until time alone changes the choice; 0 if the progress of a subscriber can."""
+        """Seconds until compaction may have more work without new writes; 0 if it is waiting for a subscriber."""
         waits = [self._max_lag_left(), *map(self._min_lag_left, self._recent[:1])]
         return 0.0 if self._held else max(min([*waits, *map(self._tombstones_left, self.clean)]), 0.0)
 
@@ -63,6 +63,7 @@ class Choice:
         return self._policy.delete_retention - (self._now_ms - segment.cleaned.time_ms) / 1000
 
     def _age(self, segment: SegmentMetadata, txid: int) -> float:
-        """Return a record's age in seconds: by its transaction id if that is a time, and at least its segment's."""
+        """Return a record's age in seconds, measured from its segment's completion, or from its transaction id if that
+        id is an earlier timestamp."""
         is_time = txid in CLOCK_TXIDS or (segment.status & PRODUCER_STATE and txid > 0)
         return (self._now_ms - (min(txid, segment.completed_ms) if is_time else segment.completed_ms)) / 1000

@@ -136,7 +136,7 @@ class Compactor:
         return self._result
 
     async def _collect(self, records: Sequence[Leftover], grace: float | None, orphan_grace: float) -> float:
-        """Delete the ledgers that are due, and return the seconds until the next ones are."""
+        """Delete compaction's leftover ledgers whose grace period is over. Return the seconds until more are due."""
         if not records:
             return math.inf
         if await self._context.client.context.driver.gc_suspended():  # restored records may name a record's only copy
@@ -219,7 +219,7 @@ class Compactor:
         publication: Publication,
         grace: float,
     ) -> None:
-        """Create and publish the new versions of segments, oldest first."""
+        """Compact each segment with `clean`, oldest first, and commit the results to the metadata store in batches."""
         ready: list[SegmentMetadata] = []
         removed = written = 0
         for old in segments:
@@ -249,7 +249,7 @@ class Compactor:
     async def _clean(
         self, choice: Choice, source: Source, superseded: Superseded, publication: Publication, segment: SegmentMetadata
     ) -> SegmentMetadata:
-        """Return a segment's metadata after compaction. Its survivors are copied only if it loses something."""
+        """Compact one segment and return its new metadata. The ledger is rewritten only if it has data to remove."""
         number, cleaned, count = segment.number, segment.cleaned, superseded.count(segment)
         if number in self._sizes:
             cleaned = Cleaned(UNPUBLISHED, superseded.tombstones[number], self._sizes[number])

@@ -1,13 +1,13 @@
 """Tracks and deletes the ledgers that compaction has created or replaced, and no segment uses (spec streams §10.7).
 
-    <stream>/compaction                    empty, or the lock member of a client that is deleting the stream
-      draft_<ledger>                       not yet published: its last sign of life, and the segment that it copies
-      unused_<ledger>                      a draft that can no longer be published
-      replaced_<time>_<grace>_<ledger>     the former records of rewritten segments, one per line
+    <stream>/compaction                    empty, or the lock node's path of a client that is deleting the stream
+      draft_<ledger>                       a new, uncommitted ledger: its last heartbeat, and the segment that it copies
+      unused_<ledger>                      a draft that can no longer be committed
+      replaced_<time>_<grace>_<ledger>     the former metadata of rewritten segments, one per line
 
-A transaction moves a ledger from each record to the next: from its intent (`intents`) to a draft, a segment and a list
-of replaced segments. So no crash leaks one. Publishing a draft and giving it up both delete its record, so only one of
-them succeeds. The records move with a renamed stream, and are restored with its segments.
+A ledger passes atomically from one metadata node to the next (`intents`, draft, segment, replaced), so a crash cannot
+leak it. Committing a draft and discarding it both delete the draft's node, so only one of the two can succeed. These
+nodes are renamed and restored together with their stream.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NAME = re.compile(r"(draft|unused|replaced)(?:_(-?\d+)_(\d+))?_(\d+)", re.ASCII
 
 
 class Leftover(NamedTuple):
-    """A record that names ledgers outside the segment list. Times are in milliseconds."""
+    """A metadata node that tracks ledgers which compaction wrote or replaced, and no segment uses. Times are in ms."""
 
     path: str
     kind: str
@@ -39,13 +39,13 @@ class Leftover(NamedTuple):
     ledger_id: int
 
     def seconds_left(self, now_ms: int, grace: float | None) -> float:
-        """Return the time until its ledgers may be deleted. `grace` overrides the period that was stored."""
+        """Return the seconds until the leftover ledgers may be deleted. `grace` overrides the stored grace period."""
         seconds = self.grace / 1000 if grace is None else grace
         return seconds - (now_ms - self.time) / 1000 if self.kind == REPLACED and seconds else 0.0
 
 
 async def list_leftovers(tree: RecordTree, paths: LogPaths) -> list[Leftover]:
-    """Return a stream's records without reading them. Raises `StreamMetadataError`."""
+    """List the metadata nodes that track compaction's unfinished and replaced ledgers. Raises `StreamMetadataError`."""
     listing, found = await tree.children(paths.compaction, fresh=True), []
     for name in () if listing is None else listing.names:
         path = f"{paths.compaction}/{name}"
@@ -64,12 +64,12 @@ async def _ledgers_of(tree: RecordTree, record: Leftover) -> dict[int, LedgerChe
 
 
 async def unreferenced(tree: RecordTree, paths: LogPaths) -> set[int]:
-    """Return the ids of a stream's unpublished and replaced ledgers."""
+    """Return the ids of the ledgers that compaction wrote or replaced, and that no segment of the stream uses."""
     return {each for record in await list_leftovers(tree, paths) for each in await _ledgers_of(tree, record)}
 
 
 class Leftovers:
-    """Creates and removes one stream's records of unpublished and replaced ledgers. Concurrent use is safe."""
+    """Tracks and deletes a stream's ledgers that compaction left uncommitted or replaced. Concurrent use is safe."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self.deleted: list[int] = []
@@ -82,18 +82,19 @@ class Leftovers:
         return f"{self._paths.compaction}/{DRAFT}_{ledger_id}"
 
     def draft(self, ledger_id: int, source: SegmentMetadata, now_ms: int) -> Create:
-        """Return the record of a new ledger for a segment's survivors."""
+        """Return the metadata operation that registers a new compaction output ledger, so a crash cannot leak it."""
         return Create(self.draft_path(ledger_id), b"%d\n%b" % (now_ms, encode_segment(source)))
 
     def replaced(self, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> Create:
-        """Return the record that keeps the ledgers of these segments for `grace` seconds."""
+        """Return the metadata operation that schedules the old ledgers of newly compacted segments for deletion after
+        `grace` seconds."""
         name = f"{REPLACED}_{now_ms}_{math.ceil(grace * 1000)}_{segments[0].stored_ledger_id}"
         return Create(f"{self._paths.compaction}/{name}", b"\n".join(map(encode_segment, segments)))
 
     async def guard(self, exists: Check) -> Check | None:
-        """Return the condition under which compaction may change the stream; None while it is being deleted.
+        """Return a version check that makes compaction's metadata transactions fail once deletion of the stream begins.
 
-        `exists` is a condition that fails for any later stream of the same name.
+        Return None if deletion has already begun. `exists` is a check that fails if the stream was recreated.
         """
         if (node := await self._tree.get(self._paths.compaction, fresh=True)) is None:
             written = await self._tree.commit([exists, Create(self._paths.compaction)])
@@ -103,7 +104,7 @@ class Leftovers:
         return Check(self._paths.compaction, node.version)
 
     async def fence(self, lock_member: str) -> None:
-        """Make running compactions fail, and keep new ones out while this member of the stream's lock exists."""
+        """Make a stream's running compactions fail, and block new ones while the lock node `lock_member` exists."""
         with suppress(RecordRefused):
             await self._tree.commit([Check(lock_member), Create(self._paths.compaction)])
         with suppress(NoSuchRecord):  # the deletion reports that the stream is gone
@@ -112,7 +113,8 @@ class Leftovers:
     async def draft_seconds_left(
         self, record: Leftover, segments: Sequence[SegmentMetadata], now_ms: int, grace: float
     ) -> float:
-        """Return the time until a draft counts as abandoned. It is at once if its segment has changed."""
+        """Return the seconds until a ledger of an unfinished compaction counts as abandoned. Return 0 if the segment
+        that it was to replace has changed."""
         if (node := await self._tree.get(record.path, fresh=True)) is None:
             return math.inf
         time, _, source = node.data.partition(b"\n")
@@ -121,16 +123,16 @@ class Leftovers:
         return grace - (now_ms - int(time)) / 1000
 
     async def discard(self, ledger_id: int) -> None:
-        """Delete a draft, unless it has been published."""
+        """Delete a ledger that compaction wrote, unless it has already become part of the stream."""
         unused = Leftover(f"{self._paths.compaction}/{UNUSED}_{ledger_id}", UNUSED, 0, 0, ledger_id)
         with suppress(RecordRefused):
             await self._tree.commit([Delete(self.draft_path(ledger_id)), Create(unused.path)])
             await self.delete(unused)
 
     async def delete(self, record: Leftover, segments: Sequence[SegmentMetadata] = ()) -> None:
-        """Delete a record and its ledgers, except those that one of `segments` uses.
+        """Delete ledgers left over from compaction, and the metadata node that tracks them.
 
-        No transaction leaves a ledger in both, but Java's truncation can write an outdated segment record back.
+        Ledgers that `segments` still use are kept, because Java's truncation can write outdated segment metadata back.
         """
         used = {each.stored_ledger_id for each in segments}
         if record.kind == DRAFT and record.ledger_id not in used:
@@ -143,7 +145,7 @@ class Leftovers:
             await self._tree.delete(record.path)
 
     async def clear(self, check_identity: Callable[[], Awaitable[None]]) -> None:
-        """Delete all records and their ledgers, after `fence` and before the stream is deleted."""
+        """Delete all ledgers and tracking nodes left by compaction, before deleting the stream. Call `fence` first."""
         for _ in range(2):  # another client may give up a draft after it was listed
             if not (records := await list_leftovers(self._tree, self._paths)):
                 return

@@ -31,7 +31,8 @@ BITMAP_RECORDS = 1 << 27
 
 
 def groups(segments: Sequence[SegmentMetadata]) -> Iterator[Sequence[SegmentMetadata]]:
-    """Split segments into consecutive groups of at most `BITMAP_RECORDS` records, or of one larger segment."""
+    """Group consecutive segments to bound the size of compaction's bitmap of records to keep. A group has at most
+    `BITMAP_RECORDS` records, unless it is a single segment."""
     start = records = 0
     for index, segment in enumerate(segments):
         if records and records + segment.stored_records > BITMAP_RECORDS:
@@ -66,12 +67,12 @@ class Superseded:
         return int.from_bytes(self._bits[start >> 3 : (start + segment.stored_records + 7) >> 3]).bit_count()
 
     def survivors(self, segment: SegmentMetadata, block: Block) -> list[bool]:
-        """Return a mask of the records that are not superseded."""
+        """Return a mask of the block's records that compaction keeps because no later record supersedes them."""
         start, bits = self._starts[segment.number] + block.before, self._bits
         return [not bits[bit >> 3] >> (bit & 7) & 1 for bit in range(start, start + len(block.entries))]
 
     async def find(self, dirty: Sequence[SegmentMetadata], memory: int) -> None:
-        """Mark what the records of these segments supersede, with a table of about `memory` bytes."""
+        """Flag the records whose key recurs later in the `dirty` (uncompacted) segments. Uses about `memory` bytes."""
         keys = first = 0
         for segment in dirty:
             if segment.number < self._group[0].number:
@@ -89,7 +90,7 @@ class Superseded:
             await self._end_pass(first, keys)
 
     def _add(self, payloads: Sequence[bytes], start: int) -> int:
-        """Enter records in the table and mark those that they displace. Return the number of new keys."""
+        """Index records by key, and flag earlier records with those keys as superseded. Return the new key count."""
         tables, bits, end, added = self._tables, self._bits, self._end, 0
         for bit, key in enumerate(_keys(payloads), start):
             if key is not None:
@@ -102,7 +103,8 @@ class Superseded:
         return added
 
     async def _end_pass(self, first: int, keys: int) -> None:
-        """Mark the records before the bit `first` whose keys are in the table, and empty it."""
+        """Finish a pass over a batch of records that starts at bitmap index `first`: mark earlier records with the same
+        keys as superseded, then forget the batch's keys to free memory."""
         self.passes += 1
         for segment in self._group:
             if self._starts[segment.number] < first and self.count(segment) < segment.stored_records:

@@ -1,9 +1,9 @@
-"""Replaces the records of segments with those of their compacted versions (spec streams §10.7).
+"""Commits a compaction by pointing the segments' metadata to the compacted ledgers (spec streams §10.7).
 
-A transaction changes the truncation mark's version. Everything that rewrites completed segments checks that version, so
-truncation, paging and other compactions cannot undo a publication, or be undone by it.
+Each commit changes the version of the stream's truncation record. Every operation that rewrites the metadata of
+completed segments checks that version, so concurrent operations cannot undo each other's changes.
 
-Segments are published oldest first. Once a segment is recorded as compacted, the older values of its keys are therefore
+Segments are committed oldest first. Once a segment is recorded as compacted, the older values of its keys are therefore
 gone, and removing its tombstones later brings no deleted key back.
 """
 
@@ -39,7 +39,8 @@ class Overtaken(StreamConflictError):
 
 
 class Publication:
-    """Creates the ledgers of one compaction, and publishes them while the planned segments are unchanged."""
+    """Creates the ledgers that a compaction writes, and switches the stream's segments over to them, provided that no
+    other client has changed those segments meanwhile."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class Publication:
         planned: Sequence[SegmentMetadata],
         latest_ms: Callable[[], int],
     ) -> None:
-        """`latest_ms` returns the latest that the present time can be."""
+        """Prepare to commit compacted segments. `latest_ms` returns an upper bound of the current time."""
         self._tree = tree
         self._paths = records.paths
         self._exists = Check(records.paths.truncation(records.life))
@@ -67,7 +68,7 @@ class Publication:
         return guard
 
     async def create_ledger(self, source: SegmentMetadata) -> LedgerWriter:
-        """Create a ledger for the survivors of a segment. Raises `Overtaken`, `RecordRefused`."""
+        """Create the ledger for the records of a segment that compaction keeps. Raises `Overtaken`, `RecordRefused`."""
         guard, recorded = await self._guard(), RecordedLedgers(self._tree, self._paths, self._ledgers)
         ledger = await recorded.create()
         self._drafts[ledger.id] = source
@@ -82,19 +83,21 @@ class Publication:
         return ledger
 
     async def keep_alive(self) -> None:
-        """Show that the unpublished ledgers are not abandoned. Raises `RecordRefused` if one was taken for that."""
+        """Store a heartbeat for each ledger that this compaction has not yet committed, so that cleanup keeps it.
+        Raises `RecordRefused` if another client has already discarded such a ledger as abandoned."""
         for ledger_id, source in self._drafts.items():
             draft = self._leftovers.draft(ledger_id, source, self._latest_ms())
             await self._tree.commit([Write(draft.path, draft.data)])
 
     async def give_up(self) -> None:
-        """Delete the unpublished ledgers, or leave them to a later compaction if that fails."""
+        """Delete the ledgers that this compaction wrote but did not commit. On failure, a later compaction does so."""
         with suppress(BookKeeperError):
             while self._drafts:
                 await self._leftovers.discard(self._drafts.popitem()[0])
 
     async def current(self) -> tuple[Mark, Named]:
-        """Return the truncation mark and the segment records. Raises `Overtaken` if a planned segment differs."""
+        """Read the stream's current truncation position and its segments, grouped by metadata node. Raises `Overtaken`
+        if another client has truncated or rewritten the segments being compacted."""
         mark = await load_mark(self._tree, self._paths)
         named = {name: paging.marked(some, mark.before) for name, some in (await self._list.named()).items()}
         listed = retained(list(chain.from_iterable(named.values())))
@@ -108,7 +111,8 @@ class Publication:
     async def publish(
         self, segments: Sequence[SegmentMetadata], grace: float, check: Callable[[], Awaitable[None]]
     ) -> None:
-        """Store new versions of segments, in one transaction if they fit. `check` is awaited before each one."""
+        """Replace segments' metadata with their compacted versions, in one metadata transaction if they fit. `check` is
+        awaited before each transaction, and may raise to prevent it."""
         for _ in range(MAX_ATTEMPTS):
             guard, (mark, named) = await self._guard(), await self.current()
             if not (segments := [each for each in segments if each.number in self._expected]):
@@ -133,7 +137,7 @@ class Publication:
         raise Overtaken("it has too many concurrent truncations")
 
     def _pages(self, named: Named, new: Mapping[int, SegmentMetadata]) -> list[Operation]:
-        """Return the operations that store segments in pages, filling up the preceding page of compacted ones."""
+        """Return the operations that store compacted segments' metadata, with many segments per node (a page)."""
         first, last, size = min(new), max(new), paging.PAGE_SEGMENTS
         old = {
             name: some
@@ -145,7 +149,7 @@ class Publication:
         return [*(Delete(self._paths.segment(name)) for name in old), *pages]
 
     def _moves(self, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> list[Operation]:
-        """Return the operations that hand the new ledgers to their segments, and start the old ones' grace period."""
+        """Return the metadata operations that mark compacted ledgers as in use and schedule the originals' deletion."""
         moved = [each for each in segments if each.stored_ledger_id != self._expected[each.number].stored_ledger_id]
         used = (each.stored_ledger_id for each in moved if each.stored_ledger_id is not None)
         changes: list[Operation] = [Delete(self._leftovers.draft_path(each)) for each in used]

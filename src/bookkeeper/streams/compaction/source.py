@@ -29,7 +29,7 @@ Pause = Callable[[int], Awaitable[object]]
 
 
 class Source:
-    """Reads exactly the given version of each segment. Unlike a reader, it never continues in a newer one."""
+    """Reads the input segments of a compaction. Unlike a stream reader, it never switches to a rewritten segment."""
 
     def __init__(self, history: History, pause: Pause) -> None:
         self.bytes_read = 0
@@ -43,7 +43,7 @@ class Source:
 
     @asynccontextmanager
     async def unless_truncated(self, segment: SegmentMetadata) -> AsyncIterator[None]:
-        """Ignore a failure to read a segment that retention has deleted, which would starve a long compaction."""
+        """Suppress read errors if retention has deleted the segment meanwhile, so that a long compaction can finish."""
         try:
             yield
         except BKError:
@@ -88,7 +88,7 @@ class Source:
         return Block(users.positions[0] - 1 if users else 0, [entry.entry_id] * len(users), users)
 
     def encode_alike(self, records: bytes) -> bytes:
-        """Wrap encoded records in an entry, compressed if any of those read so far was."""
+        """Wrap encoded records in a ledger entry, compressing it if any source entry read so far was compressed."""
         return encode_entry(records, self._compression, self._producer_codec)
 
     async def _step(self, records: int) -> None:
@@ -98,7 +98,7 @@ class Source:
             await self._pause(size)
 
     async def producer_state(self, segment: SegmentMetadata) -> list[bytes]:
-        """Return the encoded control records from a broker's last snapshot in a segment on, in order."""
+        """Return a segment's last snapshot of Kafka producer state and all later updates, as control records."""
         found: list[bytes] = []
         if segment.stored_ledger_id is None:
             return found

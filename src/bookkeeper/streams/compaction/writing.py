@@ -17,12 +17,12 @@ BLOCK_BYTES = 64 << 10
 
 
 class SurvivorWriter:
-    """Appends records to a ledger that `create` provides when the first entry is ready. The caller closes it."""
+    """Writes the records that compaction keeps to a new ledger, created on demand. The caller must close the ledger."""
 
     def __init__(
         self, create: Callable[[], Awaitable[LedgerWriter]], encode: Callable[[bytes], bytes], runtime: Runtime
     ) -> None:
-        """`encode` turns encoded records into an entry."""
+        """Prepare to write a compacted ledger. `create` creates the ledger, and `encode` wraps records in an entry."""
         self._block_bytes = 100 if runtime.buggify("compaction writes small blocks", 0.5) else BLOCK_BYTES
         self.ledger: LedgerWriter | None = None
         self.blocks = self.records = self.tombstones = self.bytes = 0
@@ -32,7 +32,7 @@ class SurvivorWriter:
         self._size = 0
 
     async def add(self, block: Block, wanted: Sequence[bool]) -> None:
-        """Add the records that a mask selects."""
+        """Add the block's records whose flag in `wanted` is true to the compacted ledger."""
         records = block.records
         rows = zip(block.entries, records.slots, records.positions, records.txids, records.payloads, strict=True)
         for row in compress(rows, wanted):
@@ -43,7 +43,7 @@ class SurvivorWriter:
             self._size += size
 
     async def finish(self, control_records: Sequence[bytes]) -> None:
-        """Write the remaining records, and then each of these encoded control records as an entry."""
+        """Flush the buffered records to the compacted ledger, then append each control record as a separate entry."""
         if self._rows:
             await self._flush(continued=False)
         if control_records:

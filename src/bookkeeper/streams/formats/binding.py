@@ -1,13 +1,12 @@
 """The encoding of a namespace's binding, which names the cluster that stores its ledgers (spec streams §2.2).
 
-Three lines of UTF-8: `1`, `BKDL`, and a Thrift struct as JSON, each field as `"<id>":{"<type>":<value>}`. Java's parser
-takes no blanks. Fields that are not for ledgers are kept when they are read, and not when they are written.
+It is three lines of UTF-8: `1`, `BKDL`, and a Thrift struct as JSON, each field as `"<id>":{"<type>":<value>}`. Java's
+parser accepts no whitespace. Fields unrelated to ledgers are kept when decoding, but not when encoding.
 
     1  str  servers of the cluster, `zk1:2181,zk2:2181`        5  str  the same, for readers
     2  str  its ledgers path, `/ledgers`                       6, 7 str  servers of the namespace, writers and readers
 
-Where the cluster's records are not in ZooKeeper, field 1 is the whole address of its metadata store. Java then finds no
-servers; it could not use that store either.
+For a metadata store other than ZooKeeper, which Java could not use anyway, field 1 is the store's full URI.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class Binding:
 
     @classmethod
     def to(cls, service_uri: str) -> Binding:
-        """Return the cluster address that a namespace stores for a service URI. Raises `ConfigurationError`."""
+        """Build the binding that points a namespace to the cluster at `service_uri`. Raises `ConfigurationError`."""
         uri = parse_service_uri(service_uri)
         if uri.scheme == "zk":
             return cls(uri.connect_string, uri.path)

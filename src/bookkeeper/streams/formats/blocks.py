@@ -1,14 +1,14 @@
-"""Blocks: the ledger entries that hold the surviving records of a compacted segment (spec streams §10.7).
+"""Encodes blocks: the ledger entries that hold the records that compaction has kept (spec streams §10.7).
 
-A block is an ordinary entry whose user records keep their positions in the segment and their transaction ids. They come
-from many entries of the original ledger, so a leading control record stores their addresses:
+A block is an ordinary entry whose user records keep their record numbers and transaction ids. They come from many
+entries of the original ledger, so a leading control record stores where each one was:
 
     offset  size  field
-    0       3     4b 43 01
-    3       4     records in the segment's earlier blocks
-    7       1     1 if the next block has further records of the last one's original entry
+    0       3     magic bytes 4b 43 01
+    3       4     number of records in the segment's earlier blocks
+    7       1     1 if this block's last record and the next block's first come from the same original entry
     8       8n    each record's original entry id
-    8+8n    4n    each record's original slot
+    8+8n    4n    each record's index (slot) in its original entry
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ RECORD_OVERHEAD = HEADER_SIZE + 12
 
 
 class Block(NamedTuple):
-    """User records of one segment in order, with their original addresses."""
+    """Consecutive records of one segment, with the entry ids and slots that they had before any compaction."""
 
     before: int
     """The number of stored records that precede these in the segment."""
@@ -48,12 +48,12 @@ class Block(NamedTuple):
         return Block(self.before + start, self.entries[start:stop], self.records[start:stop], continued)
 
     def index_of(self, entry: int, slot: int) -> int:
-        """Return the index of the first record at or after an original address, else the number of records."""
+        """Return how many of the block's records were located before (`entry`, `slot`) in the uncompacted segment."""
         low = bisect_left(self.entries, entry)
         return bisect_left(self.records.slots, slot, low, bisect_right(self.entries, entry, low))
 
     def since(self, entry: int, slot: int) -> Block:
-        """Return the records at or after an original address."""
+        """Return the block's records whose position before compaction was at or after `entry` and `slot`."""
         return self.part(self.index_of(entry, slot), len(self.entries))
 
     def by_entry(self) -> Iterator[tuple[int, StoredRecords]]:
@@ -66,7 +66,7 @@ class Block(NamedTuple):
 
 
 def encode_block(block: Block) -> bytes:
-    """Encode one or more records as the body of a ledger entry."""
+    """Encode the records that compaction kept, with their original positions, as the body of a ledger entry."""
     records, count = block.records, len(block.entries)
     addresses = struct.pack(f">{count}q{count}i", *block.entries, *records.slots)
     head = _HEAD.pack(MAGIC, block.before, block.continued) + addresses
@@ -76,7 +76,7 @@ def encode_block(block: Block) -> bytes:
 
 
 def decode_block(stored: StoredRecords) -> Block:
-    """Give the records of a decoded ledger entry their original addresses. Raises `CorruptEntryError`."""
+    """Return a compacted entry's records with the positions they had before compaction. Raises `CorruptEntryError`."""
     head = stored.payloads[0] if stored.flags else b""
     entries, slots = decode_addresses(head, len(stored) - 1)
     _, before, continued = _HEAD.unpack_from(head)
@@ -85,7 +85,7 @@ def decode_block(stored: StoredRecords) -> Block:
 
 
 def decode_addresses(head: bytes, count: int) -> tuple[Sequence[int], Sequence[int]]:
-    """Return the entry ids and slots of `count` records from their control record. Raises `CorruptEntryError`."""
+    """Decode the entry ids and slots that records had before compaction. Raises `CorruptEntryError`."""
     addresses = struct.Struct(f">{count}q{count}i")
     if not (count and head.startswith(MAGIC)) or len(head) != _HEAD.size + addresses.size:
         raise CorruptEntryError("an entry of a compacted segment lacks the addresses of its records", 0)

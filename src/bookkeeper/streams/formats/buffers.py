@@ -63,7 +63,7 @@ def equal_parts(data: Bytes | bytes, count: int) -> pa.Array:
 
 
 def bounds_of(array: pa.Array) -> Int64s:
-    """Return the offsets of a binary, string, list or map array."""
+    """Return the offsets that delimit the elements of an Arrow binary, string, list or map array."""
     if not len(array):
         return np.zeros(1, np.int64)
     return np.frombuffer(array.buffers()[1], np.int32, len(array) + 1, 4 * array.offset).astype(np.int64)
@@ -75,7 +75,7 @@ def data_of(array: pa.Array) -> Bytes:
 
 
 def slices(data: Bytes, starts: Int64s, ends: Int64s) -> pa.Array:
-    """Copy each `data[start:end]` into an Arrow binary array. Raises `ValueError` unless ascending and in bounds."""
+    """Return each `data[start:end]` in an Arrow array. Raises `ValueError` for unordered or out-of-bounds ranges."""
     bounds = np.zeros(2 * len(starts) + 1, np.int64)
     bounds[1::2], bounds[2::2] = starts, ends
     if bounds[-1] > len(data) or (bounds[1:] < bounds[:-1]).any():

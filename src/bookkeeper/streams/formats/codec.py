@@ -38,7 +38,7 @@ def pack(data: bytes | memoryview, compression: Compression) -> bytes | memoryvi
 
 
 def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
-    """Decompress stored records to `size` bytes. Raises `CorruptEntryError` with the header's offset `at`."""
+    """Return stored records, decompressed to `size` bytes. Raises `CorruptEntryError`, reporting byte offset `at`."""
     codec = flags & CODEC_BITS
     if not 0 <= size <= MAX_BODY_BYTES:
         raise CorruptEntryError(f"{size} bytes of records are more than an entry may have", at)

@@ -1,7 +1,7 @@
-"""The user records of entries as columns (spec streams §5.2, §15.8). Needs numpy and pyarrow.
+"""Decodes the user records of ledger entries into column arrays (spec streams §5.2, §15.8). Needs numpy and pyarrow.
 
-Only the offsets of the records are found one by one, and not even those if all have one size. Headers and payloads are
-then gathered for all entries at once. `records` expands record sets and describes damage.
+For speed, headers and payloads are extracted from all entries at once. Record sets and corrupt entries are left to the
+`records` module.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class KeyedColumns(NamedTuple):
 
 
 def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, enveloped: bool) -> RecordColumns:
-    """Decode consecutive entries, starting with id `first`. Raises `CorruptEntryError`."""
+    """Decode the user records of consecutive entries, from entry id `first`, as columns. Raises `CorruptEntryError`."""
     bodies = [open_entry(memoryview(entry)) for entry in entries] if enveloped else entries
     found = [_offsets(body) for body in bodies]
     counts = np.fromiter(map(len, found), np.int64)
@@ -80,7 +80,7 @@ def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, envelop
 
 
 def decode_block_columns(blocks: Sequence[bytes | memoryview]) -> RecordColumns:
-    """Decode entries that compaction wrote, with the records' original addresses. Raises `CorruptEntryError`."""
+    """Decode compacted entries into columns, with the original entry and slot ids. Raises `CorruptEntryError`."""
     bodies = [open_entry(memoryview(block)) for block in blocks]
     columns = decode_columns(bodies, 0, enveloped=False)
     heads = (bytes(body[HEADER_SIZE : leading_control_size(body)]) for body in bodies)

@@ -29,7 +29,8 @@ LARGEST_ENTRY = 1_044_480
 
 
 def encode_entry(records: bytes | memoryview, compression: Compression = Compression.NONE, producer: int = 0) -> bytes:
-    """Return a ledger entry: a header, followed by the records, optionally compressed. See also `producer_codec`."""
+    """Return a ledger entry that holds a header and the encoded records, optionally compressed. `producer` is the
+    number of the compression codec that a Kafka producer used for the records, or 0 for none."""
     stored = pack(records, compression)
     return b"".join((HEADER.pack(VERSION, producer << 8 | compression, len(records), len(stored)), stored))
 

@@ -75,7 +75,7 @@ def decode_records(body: bytes) -> StoredRecords:
 
 
 def leading_control_size(body: bytes | memoryview) -> int:
-    """Return the size of the control record that an entry starts with, else 0. A broker writes such entries."""
+    """Return the size of the control record that the Kafka broker may put at the start of an entry, or 0 if none."""
     if len(body) < HEADER_SIZE:
         return 0
     metadata, _, length = HEADER.unpack_from(body)
@@ -83,10 +83,8 @@ def leading_control_size(body: bytes | memoryview) -> int:
 
 
 def _decode_uniform(body: bytes, start: int = 0) -> StoredRecords | None:
-    """Decode all records in one call if they have equal sizes, consecutive positions and no flags; else return None.
-
-    If every length read under this assumption equals the first, the assumption holds by induction.
-    """
+    """Decode all records with one `struct` call, as a fast path. Return None unless they have equal sizes, consecutive
+    positions and no flags."""
     if len(body) < start + HEADER_SIZE:
         return None
     first, _, length = HEADER.unpack_from(body, start)

@@ -148,7 +148,8 @@ class SegmentMetadata:
 
     @property
     def tag(self) -> int | None:
-        """The ledger id that this segment's positions carry if an earlier segment may have had its number, or None."""
+        """The ledger id if this segment's number may have been used before, else None. Record positions include this
+        id, so that a position in an earlier segment with the same number is detected as stale."""
         return self.ledger_id if self.status & TAGGED else None
 
     @property
@@ -158,7 +159,7 @@ class SegmentMetadata:
 
     @property
     def position_type(self) -> type[DLSN]:
-        """The `DLSN` class for positions in this segment. It adds the ledger id if needed to detect stale ones."""
+        """The `DLSN` class for this segment. Its instances carry the ledger id if the segment number may be reused."""
         return position_type(self.ledger_id if self.status & TAGGED else UNTAGGED)
 
     @property
@@ -189,10 +190,8 @@ class SegmentMetadata:
 
     @property
     def order(self) -> tuple[int, int, bool]:
-        """The sort key of segments. Of two with the same number, the one in progress comes first.
-
-        Those of version 1 have no number and go first, by txid: newer versions never precede them in a stream.
-        """
+        """The key that sorts segments by number, with an open segment before a completed one of the same number.
+        Segments in metadata format 1 have no number; they are the oldest, and sort first by transaction id."""
         return (self.number, self.first_txid if self.number == 0 else 0, self.completed)
 
     def complete(
@@ -212,7 +211,7 @@ class SegmentMetadata:
         )
 
     def truncate(self, before: DLSN | None) -> Self:
-        """Return a copy of the metadata that marks the records before a position as truncated, or all if it is None."""
+        """Return a copy marked as truncated up to the position `before`, or as fully truncated if `before` is None."""
         if before is None:
             return replace(self, status=self.status & ~3 | Truncation.TRUNCATED)
         status = self.status & ~3 | Truncation.PARTLY

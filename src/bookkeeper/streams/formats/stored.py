@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, overload
 
 
 class StoredRecord(NamedTuple):
-    """A record of an entry. Payloads of a record set are records of their own here."""
+    """One record decoded from a ledger entry. A DistributedLog record set is expanded into one record per payload."""
 
     slot: int
     flags: int
@@ -23,7 +23,7 @@ _stored: Callable[[Iterable[Any]], StoredRecord] = partial(tuple.__new__, Stored
 
 
 class StoredRecords(Sequence[StoredRecord]):
-    """Records of an entry, in order. All columns are of one length."""
+    """The records of one ledger entry, in order, held as parallel lists with one list per field."""
 
     __slots__ = ("flags", "payloads", "positions", "slots", "txids")
 
@@ -93,7 +93,7 @@ class StoredRecords(Sequence[StoredRecord]):
         )
 
     def users(self, slot: int = 0, txid: int = -1) -> StoredRecords:
-        """Return the user records from `slot` on whose transaction id is at least `txid`."""
+        """Return the entry's user (non-control) records, from index `slot` and transaction id `txid` onwards."""
         if self.flags is not None:
             only_first = self.flags and self.flags[0] and self.flags.count(0) == len(self) - 1
             some = self[1:] if only_first else self.where(not flags for flags in self.flags)

@@ -62,7 +62,7 @@ def compression_of(head: bytes) -> str | None:
 
 
 def wide_encoding_of(head: bytes) -> str | None:
-    """Recognize UTF-16 and UTF-32 by their BOM, and UTF-16 also by NULs in every other byte."""
+    """Return the UTF-16 or UTF-32 encoding that a file's first bytes indicate, or None if they indicate neither."""
     for bom, name in _BOMS.items():
         if head.startswith(bom):
             return name
@@ -114,8 +114,8 @@ def take(items: Iterator[T], count: int, size: int, size_of: Callable[[T], int])
 def decoded(chunks: Iterable[bytes], encoding: str | None = None, *, verify: bool = False) -> Iterator[bytes]:
     """Decompress a text file's chunks if necessary, and yield them as UTF-8 without a BOM. Raises `InputError`.
 
-    If no encoding is given or detected, the bytes are not validated. `verify` also raises, after the last chunk, if the
-    text is evidently not in the given encoding.
+    If no encoding is given or detected, the bytes are not validated. If `verify` is set, text that is evidently not in
+    the given encoding raises the error after the last chunk.
     """
     head, chunks = peek(chunks, 265, or_line=True)
     if compression := compression_of(head):

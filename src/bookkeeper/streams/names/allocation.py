@@ -153,7 +153,8 @@ class LedgerAllocator(Generic[L]):
             log.warning("could not delete the unused ledger %d: %s", ledger_id, error)
 
     def offer(self) -> list[Operation]:
-        """Return the operations that hand the ledger to a segment. Report the outcome with `taken` or `refused`."""
+        """Return the metadata operations that hand the preallocated ledger over to a new segment. The caller must then
+        call `taken` if the transaction commits, or `refused` if it fails."""
         self._step(Event.OFFER)
         return [Write(self._path, b"", self._version)]
 
@@ -173,7 +174,7 @@ class LedgerAllocator(Generic[L]):
             self._step(Event.REFUSED)
 
     async def close(self) -> None:
-        """Close the writer of an unused ledger, which the next owner deletes. Idempotent."""
+        """Close any ledger that was allocated but not used. The stream's next writer deletes it. Idempotent."""
         for ledger in (self._ready, self._lost):
             if ledger is not None:
                 await self._ledgers.close(ledger)

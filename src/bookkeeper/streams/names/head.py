@@ -17,7 +17,7 @@ from .paths import completed_name, encode_number, inprogress_name
 
 
 class LogHead:
-    """Changes a stream's segments by compare-and-set, and tracks the versions that this needs."""
+    """Updates a stream's segment metadata, highest segment number and highest transaction id by compare-and-set."""
 
     def __init__(self, tree: RecordTree, records: LogRecords) -> None:
         self._tree = tree
@@ -27,7 +27,7 @@ class LogHead:
 
     @property
     def max_segment(self) -> int:
-        """Highest number that a segment ever had."""
+        """The highest segment number that the stream has ever used."""
         return self._max_segment.value
 
     @property
@@ -68,9 +68,9 @@ class LogHead:
         )
 
     def attach(self, segments: Sequence[tuple[int, bytes]], *, last_txid: int) -> list[Operation]:
-        """Return the operations that append completed segments, given as consecutive numbers with their metadata.
+        """Return the metadata operations that append completed segments, given as (number, encoded metadata) pairs.
 
-        This object is outdated once they commit. Raises `StreamStateError` if the first number does not follow.
+        Reload this object after committing them. Raises `StreamStateError` if the first number is out of sequence.
         """
         number = segments[0][0]
         if number not in (self.max_segment, self.max_segment + 1) or number < 1:
@@ -95,8 +95,8 @@ class LogHead:
     async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
         """Remove an empty in-progress segment, so that its number is used again. Raises `NotOwnerError`.
 
-        Remove several from the highest down, because the stream's highest number must fall with each. The removal is
-        conditional, since another owner may have started a segment with this number.
+        To remove several segments, start with the newest, so that each call lowers the stream's highest segment number.
+        The removal uses compare-and-set, since another writer may have started a segment with the same number.
         """
         left = self.max_segment - 1 if number == self.max_segment else self.max_segment
         await self._commit(

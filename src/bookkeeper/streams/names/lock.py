@@ -79,7 +79,7 @@ class LogLock:
 
     @property
     def member(self) -> Member:
-        """The ephemeral node that holds the lock. Raises as `check`."""
+        """This client's ephemeral lock node. Raises `NotOwnerError` if the lock was lost, `LockError` if not held."""
         self.check()
         assert self._member is not None
         return self._member
@@ -92,9 +92,9 @@ class LogLock:
             raise LockError(f"the lock {self._directory} is not held: it is {self.state.value}")
 
     async def guard(self) -> list[Operation]:
-        """Confirm with the store that the lock is held; return operations that make a transaction depend on that.
+        """Verify that the lock is held, and return checks that make a metadata transaction fail if it is lost.
 
-        Waits while the lock is reacquired after a lost session. Raises as `check`.
+        Waits while the lock is reacquired after a lost session. Raises `NotOwnerError` or `LockError` if not held.
         """
         for attempt in range(GUARD_ATTEMPTS):
             member = self.member

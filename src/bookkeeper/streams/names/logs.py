@@ -157,7 +157,8 @@ class Logs:
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
 
-        `streams` lists the streams at that level. At most `PARENTS_CHECKED` of them, and of other names, are examined.
+        `streams` lists the streams directly below `prefix`. Checks up to `PARENTS_CHECKED` streams and as many other
+        names.
         """
         start = f"{stream_name(prefix)}/" if prefix else ""
         listing = await self._tree.children(f"{self._namespace}/{start}".removesuffix("/"))
@@ -207,22 +208,21 @@ class Logs:
         await self._drop_name(paths)
 
     async def _retire(self, records: LogRecords) -> None:
-        """Record that this name had segments, so that a later stream of the same name can detect stale positions."""
+        """Record that a stream's name was used, so that a later stream of that name can detect stale read positions."""
         if records.max_segment.value:
             await self._tree.make(records.paths.retired)
 
     async def _drop_name(self, paths: LogPaths) -> None:
-        """Delete the node named after the stream, unless other streams are below it."""
+        """Delete a stream's top-level metadata node, unless other streams are nested under that node."""
         try:
             await self._tree.delete(paths.top)
         except (RecordNotEmpty, NoSuchRecord):
             return
 
     async def rename(self, old: str, new: str, lock: Member, also: Sequence[Operation] = ()) -> None:
-        """Rename a stream while holding its write lock, and commit the operations `also` in the final transaction.
-
-        The stream keeps its subscribers. Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`.
-        """
+        """Rename a stream, keeping its subscribers. The caller must hold the stream's write lock. `also` lists extra
+        metadata operations for the rename's final transaction. Raises `StreamNotFoundError`, `StreamExistsError`,
+        `LockError`."""
         source, target = self.paths(old), self.paths(new)
         intent = RENAMING + f"{source.name} {target.name}".encode()
         version = await self._tree.get(source.version, fresh=True)
@@ -240,7 +240,8 @@ class Logs:
     async def _start_rename(
         self, source: LogPaths, target: LogPaths, lock: Member, intent: bytes, also: Sequence[Operation]
     ) -> bool:
-        """Rename a stream in one transaction if it fits and return True; else mark both names as being renamed."""
+        """Rename a stream in one metadata transaction and return True. If that transaction would be too large, only
+        flag the old and new names as being renamed, and return False."""
         loaded = await self.load(source.name)
         if await self._tree.get(target.root, fresh=True) is not None:
             raise StreamExistsError(f"stream {target.name} already exists")
@@ -284,7 +285,8 @@ class Logs:
         await self._tree.commit([*last, *also])
 
     async def _unused(self, paths: LogPaths, lock: Member) -> list[tuple[str, Node]]:
-        """Return a stream's metadata nodes. Raises `LockError` if another client uses it or the write lock was lost."""
+        """Check that no other client uses a stream and `lock` is still held, and return the stream's metadata nodes.
+        Raises `LockError` if either check fails."""
         records = await self._below(paths)
         if not records:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
@@ -303,8 +305,8 @@ class Logs:
     async def _end_of_truncation(self, paths: LogPaths, records: Sequence[tuple[str, Node]]) -> Operation:
         """Return the operation that deletes a stream's stored truncation position, so that running truncations fail.
 
-        If that node is missing, it is created first. Otherwise a client could create it just before the stream is
-        deleted, and then truncate the next stream of this name.
+        If the position's metadata node is missing, it is created first. Otherwise a client could create the node just
+        before the stream is deleted, and then truncate a new stream that reuses the deleted stream's name.
         """
         mark = paths.truncation(records[0][1].stamp)
         await self._tree.make(mark)

@@ -102,7 +102,8 @@ class NamespaceSettings:
         return self._root if stream is None else f"{self._root}/streams/{quote(stream, safe='')}"
 
     async def get(self, stream: str | None = None) -> Versioned[dict[str, Any]] | None:
-        """Return a stream's own settings or the namespace's; None if none are stored. Raises `StreamMetadataError`."""
+        """Return a stream's stored settings (the namespace's if `stream` is None), or None if there are none. Raises
+        `StreamMetadataError`."""
         path = self._path(stream)
         node = await self._tree.get(path, fresh=True)
         return None if node is None or not node.data else Versioned(_parse(node.data, path), node.version)

@@ -160,7 +160,7 @@ def inprogress_name(number: int) -> str:
 
 
 def completed_name(number: int) -> str:
-    """Name of segment `number` when it is complete."""
+    """Return the name of the metadata node of a completed segment."""
     return f"{COMPLETED}{number:018d}"
 
 

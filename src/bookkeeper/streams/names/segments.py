@@ -1,14 +1,13 @@
 """Reads and caches a stream's segment list (spec streams §9.2).
 
-A segment's metadata record is never updated in place: one transaction deletes it and creates another. So cached data
-stays valid while its name is listed, unless the record was replaced between two listings. A listing counts creations
-and deletions. If that count exceeds the names that came or went, or if the stream was recreated, the cache is dropped.
+Segment metadata nodes are replaced, never updated in place, so they are cached by name. To detect a node replaced under
+the same name, each listing includes a count of creations and deletions. If the names added and removed do not account
+for that count, or if the stream was recreated, the cache is dropped.
 
-A record can vanish between listing and reading, usually because its segment was completed under another name. The
-result would then be inconsistent, so the next listing is used instead.
+A node can vanish between listing and reading, usually because its segment was completed under another name. The result
+would then be inconsistent, so the nodes are listed again.
 
-A record holds one segment, or many if it is a page (`pages`). A caller may ask for only the records near one segment,
-the *focus* (`windows`).
+A node holds one segment or many (see `pages`). A caller may read only the nodes near one segment (see `windows`).
 """
 
 from __future__ import annotations
@@ -46,8 +45,8 @@ def segment_limit() -> int:
 
 
 def paging_threshold(tree: RecordTree) -> int:
-    """Return the segment count above which old segments' metadata is merged into fewer nodes. It is about the most that
-    Java's client can list."""
+    """Return the segment count above which a stream packs the metadata of old segments into shared nodes (pages). The
+    threshold is roughly the largest number of segments that Java's client can list."""
     return max(ZOOKEEPER_SEGMENTS, (tree.limits.bytes or 0) // LISTED_BYTES)
 
 
@@ -89,10 +88,8 @@ class SegmentList(Generic[S]):
         """Records that were read so far."""
 
     def for_writer(self) -> SegmentList[S]:
-        """Return an independent copy of this segment cache that reads the newest segments' metadata again.
-
-        A writer builds on those, and a rollback of the store can replace them without showing in the listing.
-        """
+        """Return a copy of this cache without the newest segments, so that a new writer reads their metadata afresh. A
+        rollback of the metadata store can change that metadata in a way that the cache cannot detect."""
         other = SegmentList(self._tree, self._paths, self._codec)
         other._listing, other._known, other._pages = self._listing, self._known.copy(), self._pages.copy()
         for name in names_of_interest_to_a_writer(self._known):
@@ -100,17 +97,17 @@ class SegmentList(Generic[S]):
         return other
 
     def created(self, name: str, data: bytes) -> None:
-        """Cache a record that the caller has just created. The next listing shows whether it was replaced since."""
+        """Cache the metadata of a segment node that the caller has just created, to avoid reading it back."""
         if self._listing is not None and name not in self._listing.names:
             self._known[name] = [self._codec.decode(data)]
 
     async def refresh(
         self, *, interest: Callable[[tuple[str, ...]], list[str]] | None = None, focus: Focus | None = None
     ) -> list[S]:
-        """Return the current segments in order. Raises `StreamNotFoundError`; `StreamStateError` for a gap.
+        """Read the stream's segments, in order. Raises `StreamNotFoundError`, or `StreamStateError` if one is missing.
 
-        - `interest`: chooses the metadata nodes to read, by name. The result may then have gaps, and is not cached.
-        - `focus`: selects one segment. A long list may then be cut down to the segments near it.
+        - `interest`: a function that picks the metadata nodes to read. The result may then have gaps and is not cached.
+        - `focus`: identifies the segment that the caller needs. Segments far from it may then be omitted.
         """
         for _ in range(LISTINGS):
             listing = await self._tree.children(self._paths.segments, fresh=True)
@@ -130,12 +127,12 @@ class SegmentList(Generic[S]):
         raise StreamStateError(f"the segments of stream {self._paths.name} change faster than they can be read")
 
     async def named(self) -> dict[str, list[S]]:
-        """Return the current segments in order, grouped by the name of their metadata node. Raises as `refresh`."""
+        """Reload the segments and return them in order, grouped by the name of the metadata node that stores them."""
         await self.refresh()
         return self._in_order(self._known)
 
     async def watch(self, focus: Focus | None = None) -> AsyncGenerator[list[S], None]:
-        """Yield the segments now and after each change, until the driver is closed. Raises as `refresh`."""
+        """Yield the segment list now and after each change. Raises `StreamNotFoundError`, `StreamStateError`."""
         async with aclosing(self._tree.watch_children(self._paths.segments)) as listings:
             async for listing in listings:
                 if listing is None:
@@ -146,7 +143,7 @@ class SegmentList(Generic[S]):
                     yield found
 
     async def _update(self, listing: Listing, focus: Focus | None) -> list[S] | None:
-        """Return the listed segments, or None if one's metadata node vanished before it was read."""
+        """Load and return the segments in a listing of metadata nodes, or None if a node was deleted meanwhile."""
         self._forget_changed(listing)
         self._listing = None  # until all is read
         try:

@@ -29,7 +29,7 @@ _LENGTHS = {len(completed_name(1)), len(page_name(1, 1))}
 
 @dataclass(frozen=True, slots=True)
 class Focus:
-    """Selects the segment that a caller needs, by default the newest, so that a long list is read only around it."""
+    """Specifies the segment around which to load part of a long segment list. The default is the newest segment."""
 
     number: int = 2**63
     is_before: Callable[[Any], bool] | None = None
@@ -42,7 +42,7 @@ NEWEST = Focus()
 
 
 class Window(list[S]):
-    """A consecutive part of a stream's segment list."""
+    """A contiguous slice of a stream's segment list, used to avoid reading all of a long list."""
 
     def __init__(self, segments: Iterable[S], *, at_start: bool, at_end: bool, total: int) -> None:
         super().__init__(segments)
@@ -60,8 +60,8 @@ def numbers_of(name: str) -> range:
 
 
 def by_number(names: Sequence[str]) -> list[str] | None:
-    """Reorder alphabetically sorted segment node names by segment number, so that the list can be read in part. Return
-    None if it should be read whole: it is short, or its names do not show consecutive numbers."""
+    """Reorder alphabetically sorted segment node names by segment number, so that a caller can load only the segments
+    it needs. Return None if all should be loaded, because there are few or their numbers are not consecutive."""
     in_progress = bisect_left(names, COMPLETED)
     completed = names[in_progress:]
     if len(completed) <= SHORT or in_progress >= MARGIN or not _LENGTHS.issuperset(map(len, completed)):
@@ -74,11 +74,12 @@ def by_number(names: Sequence[str]) -> list[str] | None:
 
 
 def index_of(ordered: Sequence[str], number: int) -> int:
-    """Return the index of the first metadata node that has this segment or a later one, else the length."""
+    """Bisect sorted metadata node names, and return the index at which segment `number` is or would be stored."""
     return bisect_left(ordered, True, key=lambda name: numbers_of(name).stop > number)
 
 
 def around(ordered: Sequence[str], index: int, ahead: int) -> slice:
-    """Return the slice of the segment list to read around `index`. It never separates the in-progress segments."""
+    """Return the slice of a long segment list to load for a reader of the segment at `index`. A slice that ends near
+    the end of the list is extended to include all in-progress segments."""
     start, stop = max(min(index, len(ordered) - 1) - MARGIN, 0), index + 1 + MARGIN + ahead
     return slice(start, stop if stop < len(ordered) - MARGIN else len(ordered))

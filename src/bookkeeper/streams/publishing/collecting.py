@@ -1,9 +1,8 @@
-"""Deletes the unpublished ledgers of staging runs that have ended (spec streams §15.7).
+"""Deletes the ledgers that were staged for a stream but never became segments (spec streams §15.7).
 
-A run is a set of ledgers written for one publish, each registered by a metadata node, its *token*. A token that remains
-in a published or abandoned run names a ledger that will never be a segment. The ledger is deleted first, then the
-token, then the run. An open run is abandoned once another run has published its epoch, or after a long time without a
-heartbeat.
+A *run* is a set of ledgers written for one commit, such as a Spark batch. Each is registered by a metadata node, its
+*token*. A token left in a committed or abandoned run names an unused ledger. The ledger is deleted first, then the
+token, then the run. A run is abandoned once another run commits the same batch, or long after its last heartbeat.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ LOST_AFTER = 24 * 3600.0
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """The result of cleaning up after publishers."""
+    """The result of cleaning up interrupted and abandoned sink writes."""
 
     finished: Sequence[str]
     """The sinks whose interrupted publish was finished."""
@@ -41,10 +40,10 @@ class Collected:
 
 
 class Collector:
-    """Finishes interrupted publishes and deletes unpublished ledgers in one namespace."""
+    """Cleans up after a namespace's sinks: finishes interrupted commits, and deletes ledgers of abandoned writes."""
 
     def __init__(self, context: NamespaceContext, lost_after: float = LOST_AFTER) -> None:
-        """`lost_after`: seconds without a heartbeat after which a run is abandoned."""
+        """A job's uncommitted ledgers count as abandoned after `lost_after` seconds without a heartbeat."""
         self._tree = context.tree
         self._namespace = context.path
         self._publisher = Publisher(context)
@@ -55,7 +54,8 @@ class Collector:
         self._ledgers: list[int] = []
 
     async def collect(self, now_ms: int, lock_timeout: float | None) -> Collected:
-        """Finish or clean up all publishes. Raises `NotOwnerError` if a writer holds a stream that one still needs."""
+        """Finish every sink's interrupted commit, delete the sinks' unused ledgers, and return what was done. Raises
+        `NotOwnerError` if a writer has locked a stream that such a commit must append to."""
         sinks = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
         for quoted in () if sinks is None else sinks.names:
             sink = unquote(quoted)
@@ -79,7 +79,7 @@ class Collector:
             await self._clean_unless_publishing(run, marker)
 
     async def end_run(self, sink: str, path: str) -> None:
-        """Abandon a staging run unless it was published, and delete its unpublished ledgers. Idempotent."""
+        """Abandon a sink's staged write unless it was committed, and delete its uncommitted ledgers. Idempotent."""
         for _ in range(MAX_ATTEMPTS):
             try:
                 run = await load_run(self._tree, path)
@@ -91,20 +91,21 @@ class Collector:
         raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
     async def _clean_unless_publishing(self, run: Run, marker: Marker | None) -> None:
-        """Delete the leftovers of an ended staging run, unless its ledgers are still being appended to streams.
-        `marker`, the record of the sink's latest commit, must have been read after the run's metadata."""
+        """Delete the unused ledgers and metadata of a sink's ended write (`run`), unless its commit is still in
+        progress. `marker`, the record of the sink's latest commit, must have been read after `run`."""
         if marker is not None and marker.state is State.PUBLISHING and run.name in (marker.run, marker.staged):
             return  # its ledgers are still becoming segments
         await self._clean(run.path)
 
     async def _give_up(self, run: Run, marker: Marker | None, now_ms: int) -> bool:
-        """Abandon a staging run if its batch is already committed or its heartbeat expired. Return True if it did."""
+        """Mark a sink's write attempt as abandoned, so that its ledgers get deleted, if its heartbeat expired or its
+        batch is already committed. Return whether the attempt was marked."""
         same = marker is not None and run.query == marker.query
         late = same and marker is not None and run.epoch <= marker.epoch
         return (late or now_ms - run.time > self._lost_after_ms) and await self._sweep(run)
 
     async def _sweep(self, run: Run) -> bool:
-        """Mark a staging run as abandoned. Returns False if a heartbeat or another client has changed its record."""
+        """Mark a staged write as abandoned, to allow its cleanup. Return False if it was changed concurrently."""
         try:
             await self._tree.commit((run.becoming(RunState.SWEPT),))
         except (RecordChanged, NoSuchRecord):
@@ -113,7 +114,7 @@ class Collector:
         return True
 
     async def _clean(self, run: str) -> None:
-        """Delete an ended staging run's unpublished ledgers and all its metadata."""
+        """Delete the metadata of a committed or abandoned staged write, and its ledgers that never became segments."""
         listing = await self._tree.children(run, fresh=True)
         for name in () if listing is None else listing.names:
             token = None if name.startswith(PART) else await self._tree.get(f"{run}/{name}")

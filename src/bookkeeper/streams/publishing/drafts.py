@@ -1,8 +1,8 @@
-"""Drafts (closed ledgers awaiting publication) and the ids that they get as segments (spec streams §15.7). No I/O.
+"""Describes *drafts*, closed ledgers waiting to become segments, and assigns their ids (spec streams §15.7). No I/O.
 
 Entries do not contain segment numbers or sequence ids, so any client can fill a ledger that becomes a segment later.
-They do contain transaction ids. A writer that cannot know these, because others may publish first, writes 0. The
-segment then gets its id when it is published, and readers use the higher of the record's and the segment's.
+Entries do contain transaction ids. A writer that cannot know these, because others may commit first, writes 0. The
+segment then gets a transaction id at commit, and readers use the higher of the record's and the segment's.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class SegmentDraft:
 
     @property
     def stamped(self) -> bool:
-        """Whether the ledger's records have their own transaction ids, instead of getting one when published."""
+        """Whether the records were written with transaction ids. If not, they get one on joining the stream."""
         return self.first_txid is not None
 
     def to_json(self) -> dict[str, Any]:
@@ -86,11 +86,10 @@ def check_drafts(drafts: Drafts) -> None:
 def place(
     state: StreamState, drafts: Sequence[SegmentDraft], now_ms: int, *, decided: bool = False
 ) -> list[SegmentMetadata]:
-    """Return the segments that unpublished ledgers become at the end of a stream whose segments are all completed.
+    """Build the metadata that appends staged ledgers to a stream as segments. The stream must have no open segment.
 
-    - `decided`: the publish is already committed, so transaction ids that have become too low are raised.
-
-    Raises `EndOfStreamError`, and unless it is decided `TxidOrderError`.
+    Transaction ids that are too low cause `TxidOrderError`, but are increased instead if the append is already
+    committed (`decided`). Raises `EndOfStreamError` if the stream is sealed.
     """
     if state.max_txid == END_TXID:
         raise EndOfStreamError("the stream was sealed")
@@ -127,10 +126,8 @@ def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple
 
 
 def already_there(state: StreamState, drafts: Sequence[SegmentDraft]) -> tuple[int, int] | None:
-    """Return the first and last segment number if these ledgers are already published, else None.
-
-    Raises `IncorrectParameterError` if that is true of some of them only.
-    """
+    """Detect a repeated commit: if the staged ledgers are already segments of the stream, return their first and last
+    segment number. Return None if none of them is, and raise `IncorrectParameterError` if only some are."""
     wanted = {draft.ledger_id for draft in drafts}
     found = [segment.number for segment in state.segments if segment.ledger_id in wanted]
     if not found:

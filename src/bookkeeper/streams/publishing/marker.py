@@ -1,10 +1,10 @@
-"""A sink's marker, which records its latest epoch and makes publishing idempotent (spec streams §15.7). No I/O.
+"""Encodes a sink's marker: the metadata node that names its last committed batch, or epoch (spec streams §15.7).
 
     <namespace>/.sinks/<sink, percent-encoded>
         {"epoch": 7, "fingerprint": "...", "next": 0, "parts": 0, "query": "...", "run": "...", "staged": "...",
          "state": "done", "streams": {"a": [3, 5]}, "time": 0, "v": 1}
 
-Only the publishing transaction writes the marker, so it names an epoch exactly if that epoch was published.
+The marker is written in the transaction that commits the batch, so a retry can tell whether the commit took place.
 """
 
 from __future__ import annotations
@@ -76,8 +76,9 @@ class Decision(StrEnum):
 def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
     """Decide whether to append a sink's batch, skip it as a duplicate, or first finish an interrupted commit.
 
-    Raises `EpochConflictError` if the batch conflicts with the sink's last commit, `marker`. `reset` lets another query
-    take over the sink and restart its batch numbers. If neither names a query, it allows any batch but a duplicate.
+    Raises `EpochConflictError` if the batch (`key`) conflicts with the sink's last commit (`marker`). `reset` lets
+    another query take over the sink and restart its batch numbers. If neither `key` nor `marker` has a query id,
+    `reset` allows any batch except a duplicate.
     """
     if marker is None:
         return Decision.PUBLISH
@@ -107,7 +108,7 @@ def _differ(one: str | None, other: str | None) -> bool:
 
 
 def encode_marker(marker: Marker) -> bytes:
-    """Encode the record of a sink's latest publish as JSON."""
+    """Encode as JSON the metadata record that describes a sink's most recent commit."""
     values = {each.name: getattr(marker, each.name) for each in fields(marker)}
     return json.dumps({"v": FORMAT, **values}, sort_keys=True, separators=(",", ":")).encode()
 

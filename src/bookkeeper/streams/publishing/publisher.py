@@ -1,16 +1,16 @@
-"""Appends closed ledgers (*drafts*) to streams as segments, exactly once (spec streams §15.7).
+"""Appends closed ledgers (*drafts*) to streams as segments, exactly once. This is a *publish* (spec streams §15.7).
 
 The publisher locks and recovers the target streams. One transaction then creates the segments, and updates the streams'
-highest segment number and txid, the sink's *marker* (its latest publish) and the staging *run* that lists the ledgers.
-Any concurrent change fails the whole transaction, and the publisher starts again. So safety depends neither on the
-locks nor on when a client crashes.
+highest segment number and txid, the sink's *marker* (the record of its latest publish) and the *run* (the record that
+lists the drafts). Any concurrent change fails the whole transaction, and the publisher starts again. So safety depends
+neither on the locks nor on when a client crashes.
 
-A publish too large for one transaction uses an *intent*. The drafts are stored in parts, and one transaction takes the
-run and points the marker to them: that is the commit point. Each part is then published by a transaction that also
-counts it in the marker, so segments become visible part by part. The sink's next publisher, or a collector, finishes an
-intent before doing anything else.
+A publish too large for one transaction first stores its list of drafts in parts, called an *intent*. The commit point
+is a transaction that claims the run and points the marker to the intent. Each part then becomes visible in its own
+transaction. After a crash, the sink's next publisher or the garbage collector first finishes the intent.
 
-After a lost response, the marker gives the outcome. Without a key, a ledger that is already a segment does.
+If a transaction's response is lost, the marker shows whether it committed. A publish that names no sink has no marker,
+and checks instead whether one of its ledgers has become a segment.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ REFUSALS = (RecordRefused, NotOwnerError, LockError, StreamStateError)
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The result of `Namespace.publish_segments`: the segments added to each stream, and whether it was a repeat."""
+    """The result of `Namespace.publish_segments`, which commits separately written segments to their streams."""
 
     already: bool
     """Whether it had been published before, so that nothing changed."""
@@ -74,7 +74,7 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class _Attempt:
-    """The arguments of one attempt to publish."""
+    """The arguments of one attempt to append staged ledgers to streams as segments."""
 
     drafts: Drafts
     key: PublishKey | None
@@ -97,7 +97,7 @@ class _Intent:
 
     @property
     def parts(self) -> str:
-        """The metadata path that lists the segments to append, with one child node per transaction."""
+        """The metadata path under which this commit lists its new segments, with one child node per transaction."""
         return run_path(self.path, self.marker.epoch, self.marker.run)
 
 
@@ -156,7 +156,7 @@ class Publisher:
         raise StreamConflictError(f"{', '.join(drafts)}: too many concurrent changes: {refused}")
 
     def _check_run(self, drafts: Drafts, key: PublishKey | None, run: str | None) -> None:
-        """Raise `IncorrectParameterError` if staged ledgers lack their staging run, or its sink or epoch is wrong."""
+        """Check that staged ledgers come with a staging run, and that the run matches the sink and epoch in `key`."""
         if run is None:
             if any(draft.staged for some in drafts.values() for draft in some):
                 raise IncorrectParameterError("these drafts belong to a run: pass it as staging")
@@ -164,7 +164,7 @@ class Publisher:
             raise IncorrectParameterError(f"run {run} belongs to another sink or epoch")
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
-        """Return the record of a sink's latest publish, and its version. Raises `StreamMetadataError`."""
+        """Return the record of a sink's latest commit, and its metadata version. Raises `StreamMetadataError`."""
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -185,7 +185,8 @@ class Publisher:
             yield locks
 
     async def _check_ledgers(self, drafts: Drafts) -> None:
-        """Check that each ledger exists and ends as declared. Raises `IncorrectParameterError`, `StagingLostError`."""
+        """Before ledgers become segments, check that each is closed at the expected last entry. Raises
+        `IncorrectParameterError` if one is not, and `StagingLostError` if one was deleted as abandoned."""
 
         async def check(draft: SegmentDraft) -> None:
             try:
@@ -205,7 +206,8 @@ class Publisher:
     # --- one publish, by the owner of its streams ---
 
     async def _publish(self, order: _Attempt, locks: Locks) -> Published | None:
-        """Try once to publish into locked streams. Returns None to retry. Raises `RecordRefused` on a conflict."""
+        """Make one attempt to append staged ledgers as segments to streams whose locks are held. Return the result, or
+        None if the caller must try again. Raises `RecordRefused` on a metadata conflict."""
         now_ms = self._runtime.wall_ms()
         operations, streams = await self._attach(
             order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
@@ -275,11 +277,11 @@ class Publisher:
         return Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
 
     def new_run(self) -> str:
-        """Return a random name for a staging run or an attempt to publish."""
+        """Return a random id for one attempt to write or commit a batch of segments."""
         return f"{self._runtime.random('publish').getrandbits(64):016x}"
 
     def _closing(self, order: _Attempt, marker: Marker | None, run: Run | None) -> list[Operation]:
-        """Return the operations by which a publishing transaction records the sink's epoch and ends the staging run."""
+        """Return a commit's final metadata operations, which store the sink's batch number and claim its ledgers."""
         closing: list[Operation] = []
         if order.key is not None and marker is not None and order.version is not None:
             closing.append(Write(sink_path(self._namespace, order.key.sink), encode_marker(marker), order.version))
@@ -305,7 +307,7 @@ class Publisher:
         await self._tree.commit([Write(sink, encode_marker(intent), order.version), *taken])
 
     def _parts(self, drafts: Drafts, run: str) -> list[bytes]:
-        """Split the segments to publish into encoded parts that each fit one transaction."""
+        """Split the segments to append into groups that each fit one metadata transaction; return each as JSON."""
         pairs = [(name, draft) for name, some in sorted(drafts.items()) for draft in some]
         size = next(
             size
@@ -324,10 +326,10 @@ class Publisher:
         return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
     async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
-        """Append the remaining segments of a sink's multi-transaction commit, and return whether any remained.
+        """Complete a sink's commit that spans several metadata transactions; return whether it was incomplete.
 
         `locks` are the target streams' write locks, if the caller holds them. Raises `NotOwnerError` if another writer
-        holds one for longer than `lock_timeout` seconds.
+        holds such a lock for longer than `lock_timeout` seconds.
         """
         worked, refusals = False, 0
         while refusals < MAX_ATTEMPTS:
@@ -388,5 +390,5 @@ class Publisher:
 
 
 def _token_deletions(drafts: Drafts, run: str) -> list[Operation]:
-    """Return the operations that unregister published ledgers from their staging run."""
+    """Return the metadata deletions that keep cleanup from deleting staged ledgers once they have become segments."""
     return [Delete(token_path(run, draft.ledger_id)) for some in drafts.values() for draft in some if draft.staged]

@@ -75,11 +75,8 @@ class Staging:
     async def merge(
         self, stream: str, drafts: Sequence[SegmentDraft], policy: WritePolicy | None = None
     ) -> SegmentDraft:
-        """Copy several unpublished segments of this staging run into one, in order.
-
-        Unpublished originals are deleted with the run. Raises as `open_segment` and `StagedSegment`,
-        `CorruptEntryError`, and read errors.
-        """
+        """Concatenate the uncommitted segments `drafts` into a new uncommitted segment, and return it. The originals
+        are left for later cleanup. Raises `CorruptEntryError`, and any error of reading or writing a segment."""
         ledgers = await self._ledgers(stream)
         async with await self.open_segment(stream, policy) as merged:
             for draft in drafts:
@@ -95,14 +92,15 @@ class Staging:
             return await merged.finish()
 
     async def beat(self, after: float = 0.0) -> None:
-        """Renew the staging run's heartbeat, unless one was sent within `after` seconds. Raises `StagingLostError`."""
+        """Send a heartbeat that protects the staged ledgers from cleanup, unless one was sent in the last `after`
+        seconds. Raises `StagingLostError`."""
         await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
 
 
 class StagedSegment:
-    """Writes a draft, an unpublished segment. Leaving its `async with` block without `finish` deletes the ledger.
+    """Writes records to a ledger that can later be added to a stream as a segment. Calls must not overlap.
 
-    Make one call at a time. After a failure, start a new draft.
+    Leaving the `async with` block without calling `finish` deletes the ledger. After a failure, use a new instance.
     """
 
     def __init__(self, ledger: LedgerAdvWriter, policy: WritePolicy, give_up: Callable[[], Awaitable[object]]) -> None:
@@ -132,13 +130,12 @@ class StagedSegment:
     async def append_batch(
         self, payloads: Sequence[bytes], *, txids: Sequence[int] | None = None, as_sets: bool = False
     ) -> None:
-        """Add records; `finish` waits until they are stored.
+        """Add records to this unpublished segment. Call `finish` to wait until they are stored.
 
-        - `txids`: non-decreasing transaction ids, for all records of the draft or for none. Without them, publishing
-          assigns one.
-        - `as_sets`: use record sets, which take 4 bytes per record instead of 20; only without `txids`.
+        - `txids`: non-decreasing transaction ids, for all of the segment's records or none. Default: set on publishing.
+        - `as_sets`: use record sets, whose overhead is 4 bytes per record instead of 20. Not allowed with `txids`.
 
-        Raises `WrongTypeError`, `RecordTooLargeError`, `TxidOrderError`: nothing was added; `TransmitError`.
+        Raises `TransmitError`; or, before adding anything, `WrongTypeError`, `RecordTooLargeError` or `TxidOrderError`.
         """
         self._check()
         payloads, _ = checked_batch(payloads, None, None, as_sets)

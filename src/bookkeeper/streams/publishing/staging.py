@@ -1,11 +1,11 @@
-"""The records that tie unpublished ledgers to their staging run (spec streams §15.7).
+"""Tracks *staging runs*: sets of ledgers written to be published (appended to streams) later (spec streams §15.7).
 
     <namespace>/.sinks/<sink>/staging/<epoch>-<run>      {"query": "...", "state": "open", "time": ms, "v": 1}
-      <ledger, 18 digits>                                a token: the ledger belongs to the run if it has this mark
+      <ledger, 18 digits>                                a token: the creator's id, which the ledger must also have
       part-<6 digits>                                    segments of a publish that takes several transactions
 
 The run's state applies to all its ledgers. Tokens can be added only while it is open. Publishing makes it *taken* and
-clean-up makes it *swept*, both by compare-and-set, so a late publisher and a collector never both succeed.
+clean-up makes it *swept*, both by compare-and-set, so a late publisher and the garbage collector never both succeed.
 
 A token is written before its ledger is created, so no crash leaves a ledger without one. The creator then reads the run
 again. A run ends before its tokens are collected, so either the collector finds the ledger, or the creator finds the
@@ -62,17 +62,17 @@ class Run:
         return self.path.rpartition("-")[2]
 
     def becoming(self, state: RunState) -> Write:
-        """Return the compare-and-set that changes the staging run's state."""
+        """Return a conditional metadata write that moves this staging run to `state`."""
         return Write(self.path, encode_run(replace(self, state=state)), self.version)
 
 
 def sink_path(namespace: str, sink: str) -> str:
-    """Return the metadata path that records a sink's latest publish, and below which its staging runs are stored."""
+    """Return the path of the metadata node that records a sink's latest commit and holds its uncommitted writes."""
     return f"{namespace}/{SINKS}/{quote(sink, safe='')}"
 
 
 def run_path(sink: str, epoch: int, name: str) -> str:
-    """Return the path of a staging run, given the path of its sink."""
+    """Return the metadata path that tracks the uncommitted ledgers of one attempt to write a sink's batch."""
     return f"{sink}/{STAGING}/{epoch}-{name}"
 
 
@@ -107,7 +107,8 @@ async def load_run(tree: RecordTree, path: str) -> Run:
 
 
 async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Create a staging run below the path `sink`. Raises `StreamConflictError` if it exists."""
+    """Register and return a staging run: one attempt by a sink to write a batch. `sink` is the sink's metadata path.
+    Raises `StreamConflictError` if the run already exists."""
     run = Run(run_path(sink, epoch, name), RunState.OPEN, now_ms, query, 0)
     await tree.make(parent_of(run.path))
     try:
@@ -117,7 +118,7 @@ async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: s
 
 
 async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Return the staging run of this name, creating it if necessary. Raises `StagingLostError` if it has ended."""
+    """Open or create a staging run, which tracks a write's uncommitted ledgers. Raises `StagingLostError` if ended."""
     try:
         return await begin_run(tree, sink, epoch, name, query, now_ms)
     except StreamConflictError:
@@ -125,7 +126,7 @@ async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: st
 
 
 async def open_run(tree: RecordTree, path: str) -> Run:
-    """Read a staging run's metadata. Raises `StagingLostError` if the run was published or abandoned."""
+    """Return the metadata of a staged write. Raises `StagingLostError` if it was already committed or abandoned."""
     run = await load_run(tree, path)
     if run.state is not RunState.OPEN:
         raise StagingLostError(f"run {path} is {run.state}: it can no longer be extended or published")
@@ -133,7 +134,8 @@ async def open_run(tree: RecordTree, path: str) -> Run:
 
 
 async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b"") -> None:
-    """Register a ledger with a staging run, before the ledger is created. Raises `StagingLostError`."""
+    """Record the id of a ledger that a staged write is about to create, so that the ledger can be deleted if the write
+    is abandoned. Raises `StagingLostError`."""
     for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         try:
@@ -145,7 +147,7 @@ async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b
 
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
-    """Record a staging run's heartbeat, unless the last one is within `after_ms`. Raises `StagingLostError`."""
+    """Record that a staged write is alive, unless that was done in the last `after_ms`. Raises `StagingLostError`."""
     for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         if now_ms - run.time < after_ms:

@@ -1,7 +1,7 @@
-"""Reads and searches the ledger that holds a compacted segment's surviving records (spec streams §10.7).
+"""Reads and searches the ledger that holds the records remaining in a compacted segment (spec streams §10.7).
 
-Positions and record numbers are those of the original segment. The address of a removed record is unknown, so it is
-given a slot after the preceding survivor. That keeps the order, and lets a truncation in a gap keep its exact offset.
+Records keep their original positions and numbers. A removed record's position is not stored, so it is assigned a slot
+after the preceding remaining record. This preserves order, and the exact offset of a truncation at a removed record.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Survivor(NamedTuple):
 
 
 class CompactedSegment:
-    """One version of a rewritten segment. Calls raise the client's errors once its ledger is deleted."""
+    """Looks up records in a compacted segment's ledger. Calls raise client errors once that ledger is deleted."""
 
     def __init__(self, store: SegmentStore, segment: SegmentMetadata) -> None:
         assert segment.survivors is not None
@@ -41,10 +41,8 @@ class CompactedSegment:
         self._survivors = segment.survivors
 
     async def _around(self, index_in: Callable[[Block], int]) -> tuple[_Survivor, _Survivor]:
-        """Return the survivors on both sides of a point. The segment's bounds stand in for missing ones.
-
-        `index_in` returns how many of a block's records lie before the point.
-        """
+        """Return the nearest records that compaction kept before and after a search target, or the segment's start or
+        end where there is none. The callback `index_in` returns how many of a block's records precede the target."""
         kept = self._survivors
         previous = _Survivor(kept.first_entry, kept.first_slot - 1, kept.truncated, -1, -1)
         following = _Survivor(kept.entries, 0, self._segment.records + 1, kept.records, kept.blocks)
@@ -71,14 +69,15 @@ class CompactedSegment:
         return max(DLSN(self._segment.number, entry, slot), self._segment.first)
 
     async def block_at(self, position: DLSN) -> int:
-        """Return the id of the ledger entry with the first survivor from a position on, else the number of blocks."""
+        """Return the id of the entry (block) in the compacted ledger that holds the first remaining record at or after
+        `position`. If there is no such record, return the number of blocks."""
         kept = self._survivors
         if position.entry >= kept.entries:
             return kept.blocks
         return 0 if position[1:] <= (kept.first_entry, kept.first_slot) else (await self._at(position))[1].block
 
     async def blocks(self, start: DLSN) -> Blocks:
-        """Yield the survivors from a position on."""
+        """Yield the records that compaction kept, starting at the position `start`, as one `Block` per ledger entry."""
         kept, first = self._survivors, await self.block_at(start)
         if first == kept.blocks:
             return
@@ -90,7 +89,8 @@ class CompactedSegment:
                 yield decode_block(decode_stored(self._segment, entry)).since(start.entry, start.slot)
 
     async def records_before(self, position: DLSN) -> int:
-        """Count the original records before a position. In a gap, some of the removed ones may be left out."""
+        """Return how many records preceded `position` in the segment before compaction. The count may be too low if
+        compaction removed the record at that position."""
         kept = self._survivors
         if position >= self._segment.end:
             return self._segment.records
@@ -104,28 +104,30 @@ class CompactedSegment:
         return previous.number
 
     async def stored_before(self, position: DLSN) -> int:
-        """Count the survivors before a position."""
+        """Return how many of the segment's records before `position` were kept by compaction."""
         if position >= self._segment.end:
             return self._survivors.records
         return 0 if position <= DLSN(self._segment.number, 0, 0) else (await self._at(position))[1].before
 
     async def find_record(self, number: int) -> DLSN:
-        """Return the position of the original record with this number, counted from 1, else the end."""
+        """Return the position of the segment's `number`-th record, counting from 1 and including the records that
+        compaction removed. Return the segment's end if there are too few records."""
         previous, following = await self._numbered(number := min(number, self._segment.records + 1))
         near = following if number == following.number or previous.entry == following.entry else previous
         return self._position(near.entry, near.slot + number - near.number)
 
     async def find_block(self, number: int) -> int:
-        """Return the id of the ledger entry with the first survivor whose number is at least this one."""
+        """Return the id of the entry that holds record `number`, or the next record that compaction kept."""
         return 0 if number <= 1 else (await self._numbered(number))[1].block
 
     async def find_stored(self, before: int) -> DLSN:
-        """Return the position of the survivor that follows this many others, else the end."""
+        """Return the position of the record at index `before` among those that compaction kept, or the segment's end if
+        there are too few."""
         _, found = await self._around(lambda block: min(max(before - block.before, 0), len(block.entries)))
         return self._position(found.entry, found.slot)
 
     async def find_txid(self, txid: int) -> DLSN:
-        """Return the position of the first survivor with at least this transaction id, else the end."""
+        """Return the position of the first kept record with a transaction id >= `txid`, or else the segment's end."""
         _, found = await self._around(lambda block: bisect_left(block.records.txids, txid))
         return self._position(found.entry, found.slot)
 
@@ -136,7 +138,7 @@ def _survivor(block: Block, index: int, entry_id: int) -> _Survivor:
 
 
 async def original_entries(blocks: Blocks) -> AsyncGenerator[tuple[int, StoredRecords], None]:
-    """Group survivors by their original entry. Each entry is yielded once, even if it spans blocks."""
+    """Regroup a compacted segment's records into their original entries, and yield each (entry id, records) once."""
     unfinished: list[tuple[int, StoredRecords]] = []
     async with aclosing(blocks):
         async for block in blocks:

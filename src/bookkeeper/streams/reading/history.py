@@ -55,7 +55,7 @@ class Catalog:
 
 
 class StillOpen(Exception):
-    """A read that does not tail has reached the last visible entry of an open ledger."""
+    """Raised when a non-tailing read reaches the last visible entry of a ledger that is still open."""
 
 
 class History:
@@ -81,7 +81,7 @@ class History:
         return await self.with_offloaded((await self.store.load()).segments)
 
     async def near(self, position: DLSN | None, ahead: int = 0) -> Sequence[SegmentMetadata]:
-        """Return the segments needed to resume at a position, or all segments without one."""
+        """Return the segments that a reader needs to resume at `position`, or all segments if `position` is None."""
         if position is None:
             return await self.segments()
         return await self.sufficient(await self.store.listed(Focus(position.segment, ahead=ahead)), position)
@@ -94,7 +94,8 @@ class History:
         return await self.sufficient(live, after(live) if found is None else DLSN(found.number, 0, 0))
 
     async def sufficient(self, live: Sequence[SegmentMetadata], position: DLSN) -> Sequence[SegmentMetadata]:
-        """Return the segments needed to read from a position: the list `live` if it suffices, else the full list."""
+        """Return the segments needed to read from `position`: the caller's list `live` if that is enough, otherwise the
+        stream's full list, including offloaded segments."""
         if not isinstance(live, Window):
             return await self.with_offloaded(live)
         self.is_long = self._had_completed = True
@@ -132,7 +133,7 @@ class History:
         return None
 
     async def _compacted(self, segment: SegmentMetadata, query: Callable[[CompactedSegment], Awaitable[T]]) -> T:
-        """Query a rewritten segment, or its next version each time that its ledger turns out to be replaced."""
+        """Return the result of `query` on a compacted segment, retrying if a later compaction replaced its ledger."""
         while True:
             try:
                 return await query(CompactedSegment(self.store, segment))
@@ -142,7 +143,8 @@ class History:
                 segment = newer
 
     async def _continuation(self, segment: SegmentMetadata, start: DLSN) -> SegmentMetadata | None:
-        """Return the replacement in which a read can continue at `start`, unless truncation has overtaken the read."""
+        """Return a segment's new metadata after compaction replaced its ledger, so that a read can continue at `start`.
+        Return None if the ledger was not replaced, or if the records at `start` have been truncated."""
         newer = await self.replacement(segment)
         if newer is None or newer.truncation is Truncation.TRUNCATED or newer.first > max(start, segment.first):
             return None
@@ -191,10 +193,8 @@ class History:
     def entries(
         self, segment: SegmentMetadata, start: DLSN, *, tail: bool, on_wait: Callable[[], None] = lambda: None
     ) -> Entries:
-        """Yield a segment's entries from the one that holds `start` to the last. Raises `StillOpen`.
-
-        `on_wait` is called before waiting for an entry that is not visible yet.
-        """
+        """Yield a segment's entries, starting with the one that holds `start`. After the last visible entry of an open
+        segment, call `on_wait` and wait for more if `tail` is set; otherwise raise `StillOpen`."""
         if segment.survivors is not None:
             return original_entries(self._survivors(segment, start))
         return self._original(segment, start, tail, on_wait)
@@ -253,23 +253,24 @@ class History:
         return later.positions[0] - 1 if later else stored.positions[-1]
 
     async def stored_before(self, segment: SegmentMetadata, position: DLSN) -> int:
-        """Like `records_before`, without the records that compaction has removed."""
+        """Count a segment's visible user records before a position, excluding those that compaction has removed."""
         if segment.survivors is None:
             return await self.records_before(segment, position)
         return await self._compacted(segment, lambda each: each.stored_before(position))
 
     async def find_stored(self, segment: SegmentMetadata, before: int) -> DLSN:
-        """Return the position of the record for which `stored_before` gives this count, else the segment's end."""
+        """Return the position of a segment's record at index `before`, not counting records that compaction removed.
+        Return the segment's end if there are too few records."""
         if segment.survivors is None:
             return await self.find_record(segment, before + 1)
         return await self._compacted(segment, lambda each: each.find_stored(before))
 
     async def find_block(self, segment: SegmentMetadata, number: int) -> int:
-        """Return the entry of a compacted segment's new ledger that has the first record from this number on."""
+        """Return the id of the entry of a compacted ledger that holds record `number`, or the next record kept."""
         return await CompactedSegment(self.store, segment).find_block(number)
 
     async def find_txid(self, segment: SegmentMetadata, txid: int) -> DLSN:
-        """Return the position of a segment's first record with at least this transaction id, else its end."""
+        """Return the position of a segment's first record with transaction id >= `txid`, or else the segment's end."""
         if segment.survivors is not None:
             return await self._compacted(segment, lambda each: each.find_txid(txid))
         try:
@@ -318,5 +319,5 @@ def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
 
 
 async def visible_end(ledger: LedgerReader, segment: SegmentMetadata) -> int:
-    """Return the id of the first entry that cannot be read yet."""
+    """Return the exclusive end of a segment's readable entries: its ledger's last add confirmed plus one."""
     return (ledger.last_add_confirmed if segment.completed else await ledger.read_last_add_confirmed()) + 1

@@ -13,7 +13,7 @@ from .subscriptions import Subscriptions
 
 
 class ReaderLocks:
-    """The locks that a reader holds until it is closed. It notices a lost lock at its next batch."""
+    """The locks that a stream reader holds until it closes. A lost lock is detected when the next batch is read."""
 
     def __init__(self, subscriptions: Subscriptions, subscriber: str | None) -> None:
         self._locks: list[LogLock] = []
@@ -22,7 +22,7 @@ class ReaderLocks:
         self._committing = asyncio.Lock()
 
     async def take(self, tree: RecordTree, directory: str, lock: Callable[[], LogLock], timeout: float | None) -> None:
-        """Acquire an additional lock. Raises as `LogLock.acquire`."""
+        """Acquire a lock for the reader. Raises `NotOwnerError` on timeout, and `LockError` if the session ends."""
         while True:
             await tree.make(directory)
             taken = lock()

@@ -30,7 +30,7 @@ MAX_PROBES = 256
 
 @dataclass(frozen=True, slots=True)
 class LostRecords:
-    """Records that a reader with `skip_lost=True` has passed."""
+    """A range of permanently unreadable records that a reader skipped because of `skip_lost=True`."""
 
     start: DLSN
     """The first position that could not be read."""
@@ -62,7 +62,7 @@ def lost_ledger(segment: SegmentMetadata, start: DLSN, before: int | None) -> Lo
 async def lost_entries(
     ledger: LedgerReader, segment: SegmentMetadata, start: DLSN, before: int | None
 ) -> LostRecords | None:
-    """Describe the run of lost entries that begins at `start`; None if that entry may still be read."""
+    """Describe the consecutive lost entries from `start` on. Return None if the first may still be readable."""
     await ledger.refresh_metadata()
     metadata, end = ledger.metadata, await visible_end(ledger, segment)
     replicas, members = Replicas(ledger._context, metadata, ledger._digest), await _members(ledger)
@@ -91,9 +91,9 @@ async def lost_entries(
 async def salvage(
     ledger: LedgerReader, segment: SegmentMetadata, start: DLSN
 ) -> AsyncGenerator[Block | LostRecords, None]:
-    """Yield a compacted segment's readable records from `start` on, and the lost ranges between them.
+    """Yield a compacted segment's readable records from `start` on, and the ranges of permanently lost records.
 
-    A search could run into a lost entry, so this reads all. Raises the error of an entry that may still be read.
+    The whole ledger is scanned, since a binary search could hit a lost entry. Errors that may be temporary are raised.
     """
     assert segment.survivors is not None
     members, before, is_lost = await _members(ledger), segment.survivors.truncated, False

@@ -93,7 +93,7 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
 
 
 async def sequence_id_before(history: History, record: Record, count: int) -> int:
-    """Return the sequence id that lies `count` records before this one, or 0. Gaps left by compaction do not count."""
+    """Return the sequence id `count` records before `record` (at least 0), skipping those that compaction removed."""
     segments = await history.segments()
     if all(each.survivors is None for each in segments):
         return max(record.sequence_id - count, 0)

@@ -1,9 +1,9 @@
-"""A snapshot of where a stream's records are stored, and the ranges between two positions in it. Pure.
+"""Maps a range of stream positions to the ledgers and files that hold its records. No I/O.
 
 `seek.RangePlanner` loads a `Layout`, so that other processes can read its ranges in parallel (spec streams §17.4).
 
-The positions of a layout are made for checkpoints. Their tag is the id of the ledger that holds the preceding entry,
-even in an untagged segment, so they also reveal a stream that Java or an earlier release has recreated.
+A layout's positions are meant for checkpoints. Each includes the id of the ledger that holds the preceding entry, so
+that a resumed read can detect a recreated stream, even if Java or an earlier release recreated it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .segment_list import first_retained
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The readable part of a ledger at the time of planning."""
+    """A ledger's metadata, last readable entry and size, captured when a read is planned."""
 
     metadata: LedgerMetadata
     last: int
@@ -80,7 +80,7 @@ class SegmentRange(NamedTuple):
 
 
 class Layout:
-    """A snapshot of each segment's readable entries and their ledger or file, in stream order."""
+    """A snapshot of a stream for planning reads: each segment's readable entries, and where they are stored."""
 
     def __init__(self, extents: Sequence[Extent]) -> None:
         self.extents = extents
@@ -95,8 +95,8 @@ class Layout:
         return self.extents[index] if index < len(self.extents) and self.segments[index].number == number else None
 
     def position(self, number: int, entry: int, slot: int = 0) -> DLSN:
-        """Build a position for a checkpoint. It carries the preceding entry's ledger id, if known, so that a later
-        metadata restore or re-creation of the stream can be detected."""
+        """Return the DLSN of a segment number, entry and slot, for use in a checkpoint. It includes a ledger id, if
+        known, so that a later metadata restore or re-creation of the stream can be detected."""
         own, previous = self.at(number), self.at(number - 1)
         holder = own if entry else previous
         if slot and not (own and holder):  # in the stream's first entry, only its own ledger identifies a position
@@ -104,7 +104,8 @@ class Layout:
         return DLSN(number, entry, slot).tagged(None if holder is None else holder.segment.ledger_id)
 
     def first_from(self, position: DLSN) -> DLSN:
-        """Return the first retained position at or after this one, or the start of the segment after the last."""
+        """Return the first untruncated position from `position` on. If there is none, return the position at which the
+        stream's next segment will start."""
         return self.position(*first_retained(self.segments, position))
 
     @property
@@ -120,7 +121,7 @@ class Layout:
         return end
 
     def end(self, start: DLSN) -> DLSN:
-        """Return the position after all records that can be read from `start` on without a gap."""
+        """Return the position at which a read from `start` must stop: the end of the contiguous readable records."""
         reached = start
         for extent in self.extents[self._index(start.segment) :]:
             if extent.entries is None or extent.segment.number > reached.segment:
@@ -149,17 +150,18 @@ class Layout:
 
     def anchored(self, position: DLSN) -> DLSN:
         """Return the position to use when checking a checkpoint for staleness. A position in a segment's first entry
-        carries the previous segment's ledger id, so it is moved back to the boundary between the two."""
+        carries the previous segment's ledger id, so it is moved back to the start of its own segment."""
         if position.entry or position.segment == 1 or self.at(position.segment) is None:
             return position
         return position._replace(slot=0)
 
     def is_stale(self, position: DLSN) -> bool:
-        """Return whether a restore or a recreation of the stream has replaced the records before a position."""
+        """Return whether a metadata restore or a re-creation of the stream has made a position invalid."""
         return is_from_other_history(self.segments, self.anchored(position))
 
     def resume(self, start: DLSN) -> tuple[DLSN, str | None]:
-        """Return where a reader at `start` can continue, and the reason if that may skip or repeat records."""
+        """Return the position at which a read checkpointed at `start` can resume, and a message that explains why
+        records may be skipped or repeated, for example after a truncation. The message is None if `start` is valid."""
         text, own = position_text(DLSN(*start)), self.at(start.segment)
         if self.is_stale(start):
             # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.

@@ -139,9 +139,9 @@ class StreamReader:
 
     @property
     def skipped(self) -> list[LostRecords]:
-        """The lost records that `skip_lost=True` has passed, in order. Clear the list after handling them.
+        """The ranges of lost records that the reader skipped because of `skip_lost=True`, in order.
 
-        A loss is added once all records before it were returned, and before any later record is.
+        A range is added when reading reaches it. Clear the list after handling its items.
         """
         return self._skipped
 
@@ -152,7 +152,7 @@ class StreamReader:
         return start
 
     async def __aiter__(self) -> AsyncGenerator[Record, None]:
-        """Yield the records in order. Ends and raises as `batches`."""
+        """Yield the records one by one, in order. See `batches` for when iteration ends and which errors it raises."""
         cursor, closes = self._cursor, self._closes
         try:
             while self._ready(closes) or await self._continues(closes):
@@ -182,14 +182,15 @@ class StreamReader:
             await self._iteration_ended()
 
     async def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
-        """Wait for the next record and return it with those that are already visible after it.
+        """Wait for the next record, and return it together with the following records that are already readable.
 
-        - `most`: the maximum number of records. The result is shorter at the end of the stream, after about 16 MiB,
-          and if the bookies take more than a second.
+        - `most`: the maximum number of records. The result is shorter at the end of the stream, after about 16 MiB, and
+          if the bookies take more than a second.
         - `timeout`: seconds to wait; None waits indefinitely.
 
-        Returns an empty list on timeout and where `batches` would end. Raises as `batches`, and always
-        `EndOfStreamError` at the end of a sealed stream. After an error, the next call retries at `position`.
+        Returns an empty list on timeout, at `until`, on `close`, and with `tail=False` at the end of the stream. The
+        end of a sealed stream always raises `EndOfStreamError`; `batches` lists the other errors. After an error, the
+        next call retries at `position`.
         """
         check_count(most)
         return self._cursor.take(most) if await self._wait_for(most, self._closes, timeout) else []
@@ -317,7 +318,7 @@ class StreamReader:
             self._advance(epoch, scan.issued(until))
 
     def _advance(self, epoch: int, position: DLSN) -> bool:
-        """Move a reader that has no prefetched records forward to a position; return False if a seek intervened."""
+        """Skip forward to `position` once the prefetch buffer is empty. Return False if a seek happened meanwhile."""
         cursor = self._cursor
         if not isinstance(at := cursor.position, DLSN) or cursor.epoch != epoch:
             return False

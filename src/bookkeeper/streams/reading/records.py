@@ -111,7 +111,7 @@ class RecordBatch(NamedTuple):
         return self.segment.position_type(self.segment.number, self.entry, self.stored.slots[-1] + 1)
 
     def before(self, position: DLSN) -> RecordBatch | None:
-        """Return the batch's records before a position, or None."""
+        """Return a batch of only the records before `position`, or None if there are no such records."""
         if self.next_position <= position:
             return self
         if (self.segment.number, self.entry) != position[:2]:
@@ -144,7 +144,7 @@ class RecordBatch(NamedTuple):
 
 
 class KeyedBatch(RecordBatch):
-    """A batch of a keyed stream."""
+    """A batch of records read from a stream that stores a key, headers and a timestamp with each value."""
 
     __slots__ = ()
 
@@ -155,8 +155,8 @@ class KeyedBatch(RecordBatch):
 
 @lru_cache(maxsize=256)
 def batch_type(keyed: bool, schema: StreamSchema | None, tag: int | None = None) -> type[RecordBatch]:
-    """Return the `RecordBatch` class to use for a segment. Records are tuples with fixed fields, so the stream's schema
-    and the ledger id that their positions carry (`tag`) are kept in a generated subclass."""
+    """Return the `RecordBatch` class for a segment's records. Records are tuples with fixed fields, so a generated
+    subclass holds what they share: the row schema, and `tag`, the ledger id used to detect stale positions."""
     batch, record = (KeyedBatch, DecodedRecord) if keyed else (RecordBatch, Record)
     if schema is None and tag is None:
         return batch

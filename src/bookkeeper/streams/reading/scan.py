@@ -1,7 +1,7 @@
-"""One pass over a stream, segment by segment (spec streams §9).
+"""Reads a stream sequentially, segment by segment (spec streams §9).
 
-Each segment is read to the end of its closed ledger; only then does the segment list say what follows. An open segment
-without entries may be removed and its number used again, so the position does not pass it.
+The scan looks up the next segment only after it has read the current one to the end of its closed ledger. It never
+moves past an open segment without entries, because that segment may be removed and its number reused.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Scan:
         return await self._options.abandoned.try_recover()
 
     async def _lost(self, start: Start) -> LostRecords | None:
-        """Return the records to skip after a failed read, if skipping is allowed and they are lost for good."""
+        """After a failed read, return the range of permanently lost records to skip, or None if none may be skipped."""
         if not self._options.skip_lost:
             return None
         segments = await self._history.segments()
@@ -186,7 +186,7 @@ class Scan:
             self._passed.add((segment.ledger_id, segment.completed))
 
     async def _ledger_missing(self, segment: SegmentMetadata) -> None:
-        """Handle a segment whose ledger does not exist: prepare to continue, or raise if records are missing."""
+        """Handle a segment whose ledger does not exist: let the scan move past it, or raise if records were lost."""
         self._reuses = 0
         segments = await self._history.segments()
         listed = next((each for each in segments if each.ledger_id == segment.ledger_id), None)
@@ -253,7 +253,7 @@ class Scan:
 
 
 def _has_lost_blocks(segment: SegmentMetadata, error: Exception) -> bool:
-    """Return whether a read has failed within the ledger that compaction wrote for a segment."""
+    """Return whether a read error is in a compacted segment whose ledger still exists, and so can be salvaged."""
     return segment.survivors is not None and not isinstance(error, NoSuchLedgerOnMetadataError)
 
 

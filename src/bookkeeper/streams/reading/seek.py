@@ -67,10 +67,9 @@ class ScanOptions:
 
 
 def continued(segments: Sequence[SegmentMetadata], position: DLSN, options: ScanOptions) -> DLSN:
-    """Return a position unless a metadata restore or a re-creation of the stream has invalidated it.
-
-    In that case raise `StalePositionError`, or with `skip_truncated` return the position of the first new record.
-    """
+    """Return where to continue reading from a saved position, normally the position itself. If a metadata restore or
+    re-creation of the stream invalidated it, raise `StalePositionError`, or with `skip_truncated` return the position
+    of the first new record."""
     if not options.skip_truncated:
         check_position(segments, position)
     elif (resume := first_unseen(segments, position)) is not None:
@@ -107,7 +106,8 @@ async def check_retained(
 
 
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
-    """Return the ledger id recorded for the deleted segment just before a position, if any, for a staleness check."""
+    """Return the ledger id recorded for the deleted segment just before a position, or None. The id reveals whether the
+    position dates from before the stream was recreated or restored."""
     if history.catalog is None or not follows_purged_anchor(segments, position):
         return None
     mark = await history.catalog.mark()
@@ -214,7 +214,7 @@ async def _resolve(
 
 
 async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Return the position after the stream's visible records. If two segments are open, the older one decides."""
+    """Return the position after the stream's last visible record. Segments after the first open one are ignored."""
     segment = next((segment for segment in segments if not segment.completed), None)
     if segment is None:
         return after(segments)
@@ -251,7 +251,7 @@ async def _at_sequence_id(
 
 
 async def position_of(history: History, segments: Sequence[SegmentMetadata], offset: int) -> DLSN:
-    """Convert a Kafka offset, from the log's start to its end, to a position. All segments must have sequence ids."""
+    """Convert an in-range Kafka offset to a record position (DLSN). All segments must have sequence ids."""
     segment = segments[bisect_right(segments, offset, key=lambda each: each.sequence_id) - 1]
     if segment.completed and offset >= segment.sequence_id + segment.records:
         return DLSN(segment.number + 1, 0, 0)
@@ -310,10 +310,10 @@ def _no_times() -> IncorrectParameterError:
 async def find_time(
     history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, partition: bool = False
 ) -> tuple[Record, int] | None:
-    """Scan for the first visible record whose time is at least `ms`, and return it with that time, or None.
+    """Return the first visible record with a timestamp of at least `ms`, and its timestamp, or None if there is none.
 
-    - `partition`: treat the stream as a Kafka partition. Where transaction ids are times, use them as upper bounds of
-      the records' times to skip ahead. Raise `NoSuchLedgerError` for an open segment that has no ledger.
+    Set `partition` for a Kafka partition. The search then skips ahead by transaction id in segments whose ids are
+    timestamps, and raises `NoSuchLedgerError` for a missing ledger instead of skipping its segment.
     """
     keyed = await history.keyed()
     for segment in retained(segments):
@@ -418,11 +418,11 @@ class RangePlanner:
         on_loss: Callable[[str], None],
         read_from: str,
     ) -> None:
-        """Prepare to plan; `load` reads the stream.
+        """Create a planner of the entry ranges to read from a stream. No metadata is read until `load` is called.
 
-        - `reopen`: opens the stream that has the name now.
+        - `reopen`: opens the stream by name again, in case it was deleted and recreated.
         - `measure`: returns the readable part of a segment's ledger.
-        - `on_loss`: receives the reason why records are missing. Unless it raises, they are skipped.
+        - `on_loss`: called with the reason when records are missing. The records are skipped unless it raises.
         - `read_from`: the copy of an offloaded segment to use: `ledger`, `archive`, or `auto` to prefer the ledger.
         """
         self.history = history
@@ -481,10 +481,8 @@ class RangePlanner:
         return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
 
     async def locate(self, start: DLSN | SequenceId) -> DLSN:
-        """Resolve a user's start to a position for a checkpoint. A stale or truncated one is reported as data loss.
-
-        Raises `IncorrectParameterError` for a sequence id that is not written yet.
-        """
+        """Convert the start that a user requested into a DLSN to checkpoint. If the start no longer exists, report data
+        loss and return the first available position. Raises `IncorrectParameterError` for an unwritten sequence id."""
         try:
             if isinstance(start, SequenceId):
                 start, _ = await resolve(self.history, start, ScanOptions())
@@ -528,7 +526,7 @@ class RangePlanner:
         return position
 
     def ranges(self, start: DLSN, end: DLSN) -> list[SegmentRange]:
-        """Return the entry ranges from `start`, as `resume` returned it, to before `end`; report gaps to `on_loss`."""
+        """Return the entry ranges in [`start`, `end`), and report any data loss. `start` must come from `resume`."""
         layout = self.layout
         if layout.is_stale(end):  # a replayed batch; the next one continues with the new records
             end, why = layout.resume(end)

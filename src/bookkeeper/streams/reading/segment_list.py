@@ -19,7 +19,7 @@ class Start:
 
 
 def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool = False) -> Start | None:
-    """Return the first retained position at or after this one; None if its segment does not exist yet."""
+    """Return the first untruncated position at or after `position`, with its segment; None if there is none yet."""
     for segment in segments_from(segments, position.segment):
         if ignore_truncation:
             return Start(numbered(segments, segment), max(position, DLSN(segment.number, 0, 0)))
@@ -29,7 +29,7 @@ def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_tr
 
 
 def past_emptied(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
-    """Move a position over the segments in which compaction has left no record, but not beyond the last listed one."""
+    """Return a read position advanced past segments that compaction emptied. The last segment is never skipped."""
     passed = None
     for segment in segments_from(segments, position.segment):
         if segment.survivors is None or segment.survivors.records or segment is segments[-1]:
@@ -44,15 +44,16 @@ def retained(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
 
 
 def first_retained(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
-    """Return the first retained position at or after this one, or the start of the segment after the last."""
+    """Return the first position at or after `position` that has not been truncated. If `segments` has no such position,
+    return the position at which the stream's next segment will start."""
     start = find_start(segments, position)
     return after(segments) if start is None else start.position
 
 
 def was_removed_empty(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) -> bool:
-    """Return whether an open segment whose ledger is gone was removed as empty, so that its number is reused.
+    """Return whether an open segment's ledger is missing because the segment was empty and was removed.
 
-    If it was completed and purged instead, a later segment exists, because the newest completed one is always kept.
+    The other possible cause is retention, which always leaves a later segment in the list.
     """
     if begun.completed:
         return False
@@ -79,10 +80,8 @@ def lacks_number(segment: SegmentMetadata) -> bool:
 
 
 def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
-    """Return the start of the segment that holds the first record with at least this transaction id.
-
-    If all are lower, return the start of the next segment. Assumes that transaction ids never decrease.
-    """
+    """Return the start of the segment that holds the first record with at least the given transaction id. If there is
+    no such record, return the start of the segment after the last. Assumes that transaction ids never decrease."""
     for segment in segments:
         left = segment.truncation is not Truncation.TRUNCATED
         if left and (not segment.completed or (segment.records > 0 and segment.last_txid >= txid)):
@@ -91,5 +90,5 @@ def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
 
 
 def after(segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Return the start of the segment after the last one."""
+    """Return the position just after all of `segments`, where the stream's next segment will start."""
     return DLSN(segments[-1].number + 1 if segments else 1, 0, 0)

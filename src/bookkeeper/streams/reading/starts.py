@@ -50,7 +50,7 @@ StartAt = DLSN | TxId | SequenceId | Latest | datetime
 
 
 def checked_position(given: object) -> DLSN:
-    """Convert an argument to a position. Raises `SegmentFormatError`, `WrongTypeError`."""
+    """Convert a string or three integers to a record position (DLSN). Raises `SegmentFormatError`, `WrongTypeError`."""
     if isinstance(given, str):
         return DLSN.parse(given)
     if not isinstance(given, tuple | list) or len(given) != 3 or not all(isinstance(n, Integral) for n in given):
@@ -60,7 +60,8 @@ def checked_position(given: object) -> DLSN:
 
 
 def checked_start(given: object) -> StartAt:
-    """Convert an argument to a reader's start. Raises `SegmentFormatError`, `WrongTypeError`."""
+    """Validate and return the argument that says where reading starts. Raises `SegmentFormatError`,
+    `WrongTypeError`."""
     if isinstance(given, TxId | SequenceId | Latest | datetime):
         return given
     if not isinstance(given, str | tuple | list):

@@ -3,11 +3,11 @@
     <stream>/subscribers/<id>             the position at which to resume, as text; empty if there is none
     <stream>/subscribers/<id>/readLock    the lock of the subscriber's reader; its data is empty or "POSITION TXID"
 
-"POSITION TXID" keeps a start at a transaction id until a record is acknowledged: a reader that resumes at exactly this
-position omits lower ids. Java ignores it.
+If a subscriber starts at a transaction id, "POSITION TXID" remembers that id until a record is acknowledged: a reader
+that resumes at exactly POSITION skips records with ids below TXID. Java ignores this data.
 
-Retention can protect a subscriber's unread records, starting with its first reader. Java stores the position of the
-last record read, and reads it again. We store that of the next record, which Java accepts.
+Retention can protect a subscriber's unread records once the subscriber has opened a reader. Java stores the position of
+the last record read, and rereads that record. We store the position of the next record, which Java accepts.
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ class Subscriptions:
         return {name: _position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
 
     async def commit(self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None) -> None:
-        """Store the position at which a subscriber resumes, creating the subscriber if necessary.
+        """Store the position at which a subscriber resumes, creating the subscriber if necessary. Needs no lock.
 
-        Unlike `StreamReader.ack`, this does not need the subscriber's lock. Raises `StreamConflictError` if `expected`
-        is given and differs from the stored position; `StalePositionError`.
+        Raises `StreamConflictError` if `expected` is given and differs from the stored position, and
+        `StalePositionError` if a metadata restore or stream re-creation has made `position` invalid.
         """
         position = checked_position(position)
         if position.tag is not None:
@@ -74,14 +74,14 @@ class Subscriptions:
         await self._store(subscriber, position, expected=None if expected is None else checked_position(expected))
 
     async def _rewind(self, number: int) -> None:
-        """Move the subscribers that have read in a segment back to its start, before its number is used again."""
+        """Rewind the subscribers positioned in a segment to its start, before a new segment reuses its number."""
         start = DLSN(number, 0, 0)
         for subscriber, position in (await self._all_stored()).items():
             if position is not None and start < position <= start.next_segment():
                 await self._store(subscriber, start)
 
     async def _min_txid(self, subscriber: str, position: DLSN) -> int:
-        """Return the transaction id below which a subscriber that resumes at `position` skips records, or else -1."""
+        """Return the lowest transaction id to deliver to a subscriber resuming at `position`, or -1 for no minimum."""
         node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
         at, _, txid = (b"" if node is None else node.data).partition(b" ")
         return int(txid) if at == stored_text(position).encode() and txid.isdigit() else -1

@@ -47,10 +47,8 @@ class CheckedSegment:
 
 
 async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, None]:
-    """Check each segment, oldest first, and yield its result.
-
-    Raises `StreamNotFoundError`. A bookie or store that does not respond is a finding of the segment.
-    """
+    """Check a stream's segments against their ledgers, oldest first, and yield a result for each. An unresponsive
+    bookie or metadata store is reported in the segment's result. Raises `StreamNotFoundError`."""
     segments = (await store.load()).segments
     before: SegmentMetadata | None = None
     for segment in segments:

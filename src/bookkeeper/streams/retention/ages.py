@@ -21,8 +21,8 @@ RESOLUTION = 100
 
 
 def with_sighting(seen: Sightings, segments: Sequence[SegmentMetadata], now_ms: int, max_age: float) -> Sightings:
-    """Return `seen`, the (segment number, time) pairs that say when retention first saw segments completed, brought up
-    to date. The newest completed segment is added only if its own completion time cannot be trusted."""
+    """Return an updated copy of `seen`, the (segment number, time) pairs that record when retention first saw segments
+    completed. These times give a segment's age when its stored completion time cannot be trusted."""
     seen = tuple(each for each in seen if each[1] <= now_ms)  # a later one is from a wrong clock
     newest = next((each for each in reversed(segments) if each.completed), None)
     if newest is None or _is_trusted(newest, now_ms):

@@ -1,7 +1,7 @@
-"""Chooses the segments that truncation marks and retention deletes (spec streams §10.1, §15.4). No I/O.
+"""Chooses which segments to flag as truncated and which to delete for retention (spec streams §10.1, §15.4). No I/O.
 
-Segments are deleted whole and oldest first, and never while in progress. The record of the newest completed one always
-stays, because the next segment's number and first sequence id come from it.
+Segments are deleted whole and oldest first, and never while in progress. The metadata of the newest completed segment
+is always kept, because it determines the next segment's number and first sequence id.
 """
 
 from __future__ import annotations
@@ -111,10 +111,10 @@ def expired(
     unread: DLSN | None = None,
     sizes: Mapping[int, int] | None = None,
 ) -> list[SegmentMetadata]:
-    """Return the segments that a policy lets expire, oldest first.
+    """Return the segments that have expired under a retention policy, oldest first.
 
-    - `unread`: the first position that a subscriber has still to read.
-    - `sizes`: bytes by ledger id, if the policy asks for them.
+    - `unread`: the first position that a subscriber has yet to read.
+    - `sizes`: the size in bytes of each ledger, by id. Needed only if the policy limits the stream's size.
     """
     completed = _completed(segments)
     oldest_kept = now_ms - (policy.max_age or 0) * 1000
@@ -141,7 +141,8 @@ def expired(
 
 
 def cut(policy: RetentionPolicy, gone: Sequence[SegmentMetadata]) -> DLSN | None:
-    """Return the position before which a policy truncates, given the expired segments; None if it does not."""
+    """Return the position to truncate to, just past the expired segments. Return None if no segment has expired or the
+    retention mode is not `AUTO`."""
     if policy.mode is not RetentionMode.AUTO or not gone:
         return None
     return DLSN(gone[-1].number + 1, 0, 0)

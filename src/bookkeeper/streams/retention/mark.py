@@ -6,16 +6,16 @@
 `superseded` (optional): the stream was overwritten from this segment on, which also hides earlier offloaded copies.
 
 `discarded` (optional, a position): the application truncated the stream here, so earlier records are hidden in
-offloaded copies too. Retention and offload raise only `before`, which concerns the ledgers.
+offloaded copies too. Retention and offload advance only `before`, which hides only the records in ledgers.
 
 `deleted` (optional, a position): the end of the newest deleted segment. A reader that resumes there missed nothing.
-`deleted_tag` (optional) is the tag of that segment's positions (`tags`).
+`deleted_tag` (optional) tells that segment apart from others that had the same number (see the `tags` module).
 
 `seen` (optional, pairs of segment number and time): when retention first saw segments completed (`ages`).
 
-The position never decreases. It is written before any segment is marked, and each transaction that marks segments
-checks its version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
-record is deleted with its stream and never recreated (`names.logs`).
+`before` never decreases. The mark is written before segments are flagged as truncated, and each such transaction checks
+the mark's version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
+mark is deleted with its stream and never recreated (`names.logs`).
 """
 
 from __future__ import annotations
@@ -55,16 +55,17 @@ class Mark:
         return Check(self.path, self.version)
 
     def advanced(self, before: DLSN, *, discard: bool = False) -> Mark:
-        """Return this truncation state moved forward to `before`. `discard` also hides earlier offloaded records."""
+        """Return a copy with the truncation point advanced to `before`. `discard` truncates offloaded records too."""
         discarded = max(before, self.discarded) if discard else self.discarded
         return replace(self, before=max(before, self.before), discarded=discarded)
 
     def write(self) -> Write:
-        """Return the compare-and-set that stores this truncation state."""
+        """Return the versioned metadata write that stores this truncation state, for the caller to commit."""
         return Write(self.path, _encode(self), self.version)
 
     def overwritten(self, first: int) -> Write:
-        """Return the compare-and-set that truncates everything before segment `first`, including offloaded copies."""
+        """Return the metadata write that records an overwrite: it hides all segments before `first`, even if
+        offloaded."""
         return replace(self, superseded=first).advanced(DLSN(first, 0, 0)).write()
 
 

@@ -5,9 +5,9 @@
          "sequence_id": 0, "sums": "<checksums of the rows>", "uri": "s3://archive/clicks/000000000000000001-7.parquet",
          "v": 1}
 
-Each segment has one immutable record, written after its file was verified. It outlives the segment, so it holds all
-that a reader needs. A recreated stream has another `life` and so an empty index. After an overwrite, the truncation
-mark hides the earlier copies (`mark`). Java ignores names that start with a dot.
+Each segment has one immutable index record, written after its file was verified. The record outlives the segment, so it
+holds all that a reader needs. `<life>` changes when a stream is recreated, so the new stream's index is empty. After an
+overwrite, the stream's truncation point hides the earlier files. Java ignores names that start with a dot.
 """
 
 from __future__ import annotations
@@ -90,7 +90,8 @@ class OffloadIndex:
         return await self._retained([self._known[name] for name in names if name in self._known])
 
     async def get(self, number: int) -> Offloaded | None:
-        """Return the description of one segment's offloaded file, without listing all of them. Raises as `load`."""
+        """Return the location and summary of a segment's offloaded file, or None if it has none or is truncated
+        away."""
         path = f"{self._paths.offload(await self.life())}/{number:018d}"
         node = await self._tree.get(path)
         return None if node is None else (await self._retained([_parse(node.data, path)])).get(number)
@@ -109,9 +110,8 @@ class OffloadIndex:
     async def add(self, copy: Offloaded, life: int | None = None) -> None:
         """Record the file that a segment was offloaded to. Idempotent.
 
-        - `life`: identifies the copied stream; the copy must not enter a later stream of the same name.
-
-        Raises `StreamConflictError` if the segment has another copy, `StreamNotFoundError`.
+        `life` is the stream's unique id when the offload began. Raises `StreamConflictError` if the stream has since
+        been recreated or the segment already has a different file, and `StreamNotFoundError`.
         """
         current = await self.life()
         if life is not None and life != current:

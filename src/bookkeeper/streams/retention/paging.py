@@ -1,10 +1,10 @@
 """Keeps the segment list short by merging old segments' metadata records into larger *pages* (spec streams §4.5).
 
-One transaction deletes the records and creates their page, so each segment is listed exactly once at any time.
-Numbers, ledgers and positions do not change.
+One transaction deletes the records and creates their page, so each segment is listed exactly once at any time. Segment
+numbers, ledgers and record positions do not change.
 
-Truncation runs without the stream's lock and may mark a record after it was read here. Every rewrite therefore applies
-the truncation mark itself, and commits only if the mark is unchanged.
+Truncation takes no lock, so it may change a segment's metadata during a merge. Every merge therefore applies the
+stream's stored truncation position itself, and commits only if that position is unchanged.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
 
 
 async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
-    """Merge the oldest segments' metadata into fewer nodes. If truncation interferes, the next call does the rest."""
+    """Combine the metadata of a stream's oldest segments into pages, which are nodes that hold many segments each.
+    Stops on a conflict with a concurrent truncation, and the next call continues the work."""
     single = [name for name in names if name.removeprefix(COMPLETED).isdecimal()][:-UNPAGED]
     del single[added + BACKLOG_PER_CALL :]
     while len(single) >= PAGE_SEGMENTS:

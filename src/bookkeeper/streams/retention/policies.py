@@ -69,7 +69,8 @@ class StreamPolicy:
     """Keeps only the last record of each key. Only for a keyed stream, not for a namespace. Default: off."""
 
     def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
-        """Return a writer's policy. Open segments are never cleaned up, so `max_age` and `max_lag` cap `roll_age`."""
+        """Return the `WritePolicy` for a new writer. Its `roll_age` is capped at the age limits of retention and
+        compaction, because neither can process a segment that is still open."""
         policy = explicit or self.write or WritePolicy()
         limits = [
             self.retention.age_limit if self.retention else None,

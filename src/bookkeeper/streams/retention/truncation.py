@@ -1,15 +1,13 @@
 """Truncates a stream, deletes its truncated segments and applies retention (spec streams §10.1, §10.2, §15.4).
 
-1. **Commit.** The position is stored in the stream's truncation mark (`mark`).
-2. **Mark.** Earlier segments are marked as truncated, oldest first, in as many transactions as needed. Their records
-   are replaced instead of updated, because clients cache them by name (spec streams §4.4). New readers skip marked
-   segments, and open ones are notified.
-3. **Delete.** A fully truncated segment's ledger is deleted before its record, so that no ledger is orphaned.
+1. **Commit.** The position to truncate to is stored in the stream's metadata (see the module `mark`).
+2. **Mark.** Earlier segments are marked as truncated, oldest first, in as many transactions as needed. Their metadata
+   nodes are replaced instead of updated, because clients cache nodes by name (spec streams §4.4). New readers skip
+   marked segments, and open readers are notified.
+3. **Delete.** A fully truncated segment's ledger is deleted before its metadata node, so that no ledger is orphaned.
 
 Each step is idempotent and starts from the stored state, so the next call finishes an interrupted one. Concurrent calls
-are safe, because they work from the same mark.
-
-The writer of the stream is not disturbed: it appends at the other end. It may page old records meanwhile (`paging`).
+are safe, because they work from the same stored position. The stream's writer can keep running throughout.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ class Ledgers(Protocol):
     """The ledger operations that truncation needs."""
 
     async def delete(self, ledger_id: int, check: LedgerCheck) -> object:
-        """Delete a ledger if it exists and its metadata passes the check."""
+        """Delete a ledger if it exists and `check(metadata)` confirms that it is the intended ledger."""
 
     async def size(self, ledger_id: int) -> int:
         """Return the length of a closed ledger in bytes; 0 if it was deleted."""
@@ -72,7 +70,7 @@ class Truncation:
     """Truncates one stream. Every call raises `StreamNotFoundError` once that stream is deleted."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers, life: int | None = None) -> None:
-        """Prepare to truncate the stream with the unique id `life`, by default the one at `paths` on first use."""
+        """Prepare to truncate a stream. `life` is the stream's unique id; if None, it is looked up on first use."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
@@ -80,7 +78,7 @@ class Truncation:
         self._mark_path = None if life is None else paths.truncation(life)
 
     async def _mark(self) -> Mark:
-        """Load the record of how far the stream is truncated. Raises `StreamNotFoundError` if it was recreated."""
+        """Load the stream's truncation state. Raises `StreamNotFoundError` if the stream has been recreated."""
         mark = await load_mark(self._tree, self._paths)
         if self._mark_path not in (None, mark.path):
             raise StreamNotFoundError(f"stream {self._paths.name} was deleted and created again during truncation")
@@ -107,10 +105,8 @@ class Truncation:
     async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
         """Hide the records before a position, and return where the stream now starts.
 
-        That is earlier if the position is in an open segment, and later if the stream was already truncated further.
-        `delete_truncated` frees the space.
-
-        - `discard`: truncate offloaded copies too.
+        The result is earlier than requested if the position is in an open segment, and later if the stream was already
+        truncated further. `discard` truncates offloaded copies too. Call `delete_truncated` to free the space.
         """
 
         async def change(mark: Mark) -> Mark:
@@ -120,10 +116,8 @@ class Truncation:
         return await self.finish()
 
     async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-        """Delete exactly these oldest segments and leave their offloaded copies readable; return those deleted.
-
-        Raises `StreamConflictError` if the stream starts with other segments, as after it was recreated.
-        """
+        """Delete the given segments from the start of the stream, keeping their offloaded copies readable. Return the
+        deleted segments. Raises `StreamConflictError` if the stream now starts with different segments."""
         if not segments:
             return []
         ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
@@ -154,7 +148,7 @@ class Truncation:
         return batch
 
     def _marked_records(self, named: Mapping[str, list[SegmentMetadata]], before: DLSN) -> Iterator[Create]:
-        """Yield a replacement for each metadata node that truncation before this position changes, oldest first."""
+        """Yield the operations that mark the records before `before` as truncated in segment metadata, oldest first."""
         for name, old in named.items():
             if not old[0].completed or old[0].number > before.segment:
                 return
@@ -178,7 +172,7 @@ class Truncation:
         raise self._too_busy()
 
     async def _replace(self, mark: Mark, changes: Sequence[Create]) -> None:
-        """Replace segments' metadata nodes oldest first, so that the stream's retained records stay contiguous."""
+        """Store the metadata that flags segments as truncated, oldest first, so that a crash leaves no gap."""
         batch: list[Operation] = [mark.unchanged]
         for record in changes:
             both: list[Operation] = [Delete(record.path), record]
@@ -193,10 +187,8 @@ class Truncation:
         return StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
 
     async def delete_truncated(self, only: Sequence[SegmentMetadata] | None = None) -> list[SegmentMetadata]:
-        """Delete and return the fully truncated segments, except the newest completed one.
-
-        - `only`: delete no segments other than these.
-        """
+        """Delete and return the fully truncated segments, except the newest completed one. If `only` is given, segments
+        that are not in it are kept."""
         allowed = None if only is None else {segment.number for segment in only}
         gone: list[SegmentMetadata] = []
         oldest, attempts = None, 0
@@ -250,8 +242,8 @@ class Truncation:
     async def _dated(
         self, segments: Sequence[SegmentMetadata], max_age: float, seen_ms: int
     ) -> Sequence[SegmentMetadata]:
-        """Return the segments with completion times that retention can safely use. This also stores when segments were
-        first seen completed, which serves as an upper bound where the writer's clock cannot be trusted."""
+        """Return the segments with completion times that are safe for age-based retention. Also store when each segment
+        was first seen completed, because that time is used if the writer's clock cannot be trusted."""
 
         async def change(mark: Mark) -> Mark:
             return replace(mark, seen=with_sighting(mark.seen, segments, seen_ms, max_age))

@@ -22,7 +22,7 @@ def arrow_schema(schema: StreamSchema) -> pa.Schema:
 
 
 def encode_rows(batch: pa.RecordBatch, row: DataType) -> pa.Array:
-    """Encode each Arrow row as one Avro value, with the columns and types of `row`. Raises `SchemaError`."""
+    """Encode each row of an Arrow batch as an Avro payload, using the row schema `row`. Raises `SchemaError`."""
     batch = batch.select([name for name, _ in row.fields])
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         try:

@@ -1,7 +1,7 @@
-"""How the columns of a stream may change. No I/O.
+"""The schema evolution rules for a stream's columns. No I/O.
 
-A column widens only to a type that holds all its values. The two *conversions*, bigint to double and an integer to
-string, are not implied by any write: the caller asks for them, after checking the stored values.
+A column widens only to a type that holds all its values. Two further *conversions*, bigint to double and integer to
+string, never happen automatically: the caller must request them after checking the stored values.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class StreamSchema:
 
     @cached_property
     def by_header(self) -> dict[bytes, DataType]:
-        """The schema to decode a row with, by the row's Avro header. Versions with the same fingerprint are merged."""
+        """A map from the Avro header that starts an encoded row to the schema that decodes the row."""
         found: dict[bytes, DataType] = {}
         for version in self.versions:
             header = header_of(version)
@@ -74,7 +74,7 @@ class StreamSchema:
         return found
 
     def encode(self, row: Mapping[str, Any]) -> bytes:
-        """Return the value to append for a row. Omitted columns are null. Raises `SchemaError`."""
+        """Encode a row as an Avro record payload. Omitted columns are null. Raises `SchemaError`."""
         from fastavro import schemaless_writer
 
         out = BytesIO()
@@ -87,8 +87,8 @@ class StreamSchema:
         return row
 
     def primitives(self, value: bytes, wanted: DataType | None = None) -> Any:
-        """Decode a row into raw Avro values, such as integers for timestamps. If the struct type `wanted` is given,
-        convert the row to its columns. Raises `SchemaError`."""
+        """Decode a record's value into a row of raw Avro values, such as integers for timestamps. If `wanted` is given,
+        convert the values to the column types that it specifies. Raises `SchemaError`."""
         from fastavro import schemaless_reader
 
         parsed, body = self._parsed.get(value[:HEADER_SIZE]), BytesIO(value[HEADER_SIZE:])
@@ -128,7 +128,7 @@ class StreamSchema:
         return conform(self.row, row)
 
     def evolve(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Return this schema with a writer's columns, `row`, added as a version. Raises `SchemaError`.
+        """Return a copy of this schema with the row type `row` merged in as a new version. Raises `SchemaError`.
 
         - `convert`: also let a bigint column become double, and an integer column become string. The caller must check
           that the stored values fit a double exactly, because readers refuse to round them.

@@ -96,10 +96,10 @@ def leaves(kind: DataType, path: str = "") -> Iterator[tuple[str, DataType]]:
 def to_avro(row: DataType, *, primitive: bool = False, earlier: Sequence[DataType] = ()) -> Any:
     """Return the Avro schema of a row type.
 
-    - `primitive`: the same encoding without logical types, with maps as arrays of pairs and unescaped names. It keeps
-      values that Python's types cannot hold, such as the year 10000 or a repeated key.
-    - `earlier`: versions that the schema must be able to read. Where Avro cannot promote a column's earlier type, that
-      type becomes a further branch of the column's union.
+    - `primitive`: omit logical types, describe maps as arrays of pairs, and leave names unescaped. The encoding is the
+      same, but decoding keeps values that Python's types cannot hold, such as the year 10000 or a repeated map key.
+    - `earlier`: older row types whose data the schema must be able to read. Where Avro cannot promote a column's older
+      type, that type is added to the column's union.
     """
     return _avro(row, "Row", primitive, earlier)
 

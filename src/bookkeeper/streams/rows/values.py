@@ -109,7 +109,7 @@ def _scalar(kind: DataType, value: Any) -> Any:
 
 
 def adapt(kind: DataType, wanted: DataType, value: Any, path: str = "") -> Any:
-    """Convert a decoded value to another version of its type. Raises `SchemaError` if that would alter it."""
+    """Convert a decoded value from its stored type to the reader's type. Raises `SchemaError` if that is lossy."""
     if value is None or kind == wanted or wanted.name == "void":
         return value
     if kind.name == "array":
@@ -132,7 +132,7 @@ def adapt(kind: DataType, wanted: DataType, value: Any, path: str = "") -> Any:
 
 
 def to_json(value: Any) -> Any:
-    """Make a decoded row or column value fit for JSON. What JSON parsers would round or refuse becomes a string."""
+    """Return a decoded value in JSON-serializable form. Decimals, bytes, times, NaN and infinity become strings."""
     match value:
         case dict():
             return {to_json(key): to_json(item) for key, item in value.items()}

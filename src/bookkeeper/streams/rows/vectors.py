@@ -1,7 +1,7 @@
-"""Avro's binary encoding for whole columns, without a Python object per value.
+"""Encodes and decodes Avro rows a whole column at a time, which avoids creating a Python object per value.
 
-The bytes are those of fastavro, which the tests compare. The reader keeps one offset per row and advances all of them
-field by field. It raises for anything unusual or malformed, and the caller then uses fastavro.
+The encoding is identical to fastavro's. The decoder advances through all rows together, field by field. It raises an
+error for unusual or malformed data, and the caller then falls back to fastavro.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def structs(kind: DataType, children: list[pa.Array], count: int) -> pa.Array:
 
 
 def collections(kind: DataType, children: list[pa.Array], counts: Int64s) -> pa.Array:
-    """Build arrays from their elements, or maps from their keys and values."""
+    """Build an Arrow list or map column, as `kind` specifies, from flattened elements and each row's element count."""
     make = pa.MapArray if kind.name == "map" else pa.ListArray
     return make.from_arrays(buffers.wrap(buffers.offsets_of(counts)), *children, type=arrow_type(kind))
 
@@ -139,7 +139,7 @@ class Reader:
     """Decodes the Avro values at given byte offsets into Arrow arrays. Raises `ValueError`, `IndexError`."""
 
     def __init__(self, data: Bytes, steps: int) -> None:
-        """Prepare to decode the Avro rows in `data`. Decoding raises `ValueError` after `steps` vectorised reads."""
+        """Prepare to decode the Avro rows in `data`. Decoding gives up with `ValueError` after `steps` field reads."""
         self._data = data
         self._steps = steps
 
@@ -171,7 +171,7 @@ class Reader:
         return self.read(DataType("struct", row.fields[used[0] : used[-1] + 1]), wanted, at)
 
     def _skip(self, kind: DataType, at: Int64s) -> Int64s:
-        """Return the offsets after a nullable field. Strings and varints are not decoded."""
+        """Skip an unneeded nullable field in every row, and return the byte offset at which each row continues."""
         if kind.name not in _VARIABLE_WIDTH or (self._data.take(at) != PRESENT).any():
             return self._nullable(kind, kind, at)[1]
         if kind.name in ("string", "binary"):

@@ -41,7 +41,7 @@ class _Labelled(IntEnum):
 
 
 class ResourceType(_Labelled):
-    """The kinds of resource. ACLs for the last three are stored for Kafka's tools, but enable nothing."""
+    """Kafka's ACL resource types. Only TOPIC, GROUP and CLUSTER ACLs take effect; the others are merely stored."""
 
     TOPIC = 2
     GROUP = 3
@@ -141,7 +141,7 @@ class Acl(NamedTuple):
 
 
 class AclFilter(NamedTuple):
-    """Selects the ACLs whose fields equal those that are not None. `*` selects only ACLs that contain `*`."""
+    """Selects the ACLs that match every filter field that is not None. `*` is matched literally, not as a wildcard."""
 
     principal: str | None = None
     operation: Operation | None = None
@@ -183,7 +183,7 @@ class Acls:
         await self._update(change)
 
     async def remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
-        """Remove the ACLs that any filter selects, and return those of each filter. Raises `TopicLimitError`."""
+        """Delete the ACLs that match any filter, and return a list of matches per filter. Raises `TopicLimitError`."""
         selected: list[list[Acl]] = []
 
         async def change(stored: frozenset[Acl]) -> frozenset[Acl]:

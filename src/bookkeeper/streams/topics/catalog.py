@@ -1,10 +1,10 @@
-"""Creates, changes and deletes topics, and *adopts* existing streams as topics (spec broker §2).
+"""Creates, changes and deletes topics, and registers (*adopts*) existing streams as topics (spec broker §2).
 
-One record lists all topics and changes by compare-and-set. An operation first records its intent there, then changes
-the streams, then marks the topic ready. Anyone may finish an interrupted operation by calling `finish`.
+One metadata record, updated by compare-and-set, lists all topics. An operation notes its planned change there, changes
+the streams, and then marks the topic ready. Any process may complete an interrupted operation with `finish`.
 
-A process can pause between any two steps. It therefore checks the record again after it has pinned the stream that it
-is about to change: by its lock before a deletion, and by its policy's version before an update.
+A process can pause between any two steps, so its plan may be out of date. It therefore rereads the topic list after
+locking a stream that it will delete, and after reading the version of a stream policy that it will update.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Topics:
     # --- reading ---
 
     async def get(self, name: str) -> Topic | None:
-        """Return a topic, or the topic that existing streams of this name would be served as. Changes nothing."""
+        """Look up a topic by name, or return None. Also finds existing streams that can be served as that topic."""
         return next(iter(await self.find([name])), None)
 
     async def list(self) -> builtins.list[Topic]:
@@ -110,7 +110,7 @@ class Topics:
         return await self.find(await self.names())
 
     async def names(self) -> builtins.list[str]:
-        """Return the candidate topic names: those of registered topics and the namespace's top-level stream names."""
+        """Return the names of all registered topics, and of the top-level streams that might be served as topics."""
         listing = await self._tree.children(self._namespace.path)
         return sorted(filter(is_topic_name, {*await self.stored(), *(listing.names if listing else ())}))
 
@@ -125,7 +125,7 @@ class Topics:
         return self._decoded[1]
 
     async def find(self, names: Sequence[str]) -> builtins.list[Topic]:
-        """Return the topics with these names, including streams usable as topics. Unknown names are omitted."""
+        """Look up topics by name, omitting unknown ones. A plain stream that can serve as a topic is included."""
         stored = await self.stored()
         stale, found = await self._survey(stored, names)
         topics = (found.get(name) or (None if name in stale else stored.get(name)) for name in names)
@@ -139,8 +139,8 @@ class Topics:
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
     ) -> tuple[dict[str, Topic], dict[str, Topic]]:
-        """Compare the stored topic list with the streams of these names. Return two maps: the topics whose underlying
-        stream was deleted or replaced, and the topics that could be registered for existing streams."""
+        """Check the stored topic list against the actual streams, for the given names. Return two maps by name: topics
+        whose stream was deleted or replaced, and new topics that could be registered for existing streams."""
         stale: dict[str, Topic] = {}
         found: dict[str, Topic] = {}
         for start in range(0, len(names), NAMES_PER_TURN):
@@ -226,8 +226,8 @@ class Topics:
             await self.update(lambda topics: {name: topic for name, topic in new.items() if name not in topics})
 
     async def _identified(self, topic: Topic) -> Topic | None:
-        """Return a topic made from existing streams with its topic id set, or None if the first stream is gone. The id
-        derives from a random value in that stream's metadata, so it is deleted and restored with the stream."""
+        """Assign an id to a topic made from existing streams. Return the topic, or None if partition 0's stream is
+        gone. The id derives from a random value in that stream's metadata, so a re-created stream gets a new id."""
         path = self._context.logs.paths(topic.stream(0)).topic
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())
@@ -245,9 +245,9 @@ class Topics:
         dry_run: bool = False,
         replication_factor: int | None = None,
     ) -> Topic:
-        """Create a topic and its keyed streams. With `dry_run`, only check that this is possible.
+        """Create a topic with one stream per partition, and return it. With `dry_run`, only validate the request.
 
-        - `replication_factor`: as in `declare_replication_factor`. The topic is never visible without it.
+        - `replication_factor`: the factor that brokers report to Kafka clients. It does not affect ledger quorums.
 
         Raises `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicExistsError`,
         `TopicLimitError`.
@@ -373,7 +373,8 @@ class Topics:
         await gather_bounded(check, topic.streams, CONCURRENT_STREAMS)
 
     async def _prepare_compaction(self, name: str) -> bool:
-        """Keep brokers of release 0.2.0 out. If one runs, return False, so that applications can still get a topic."""
+        """Bar brokers of release 0.2.0, which lack compaction, from the cluster, and return True. If such a broker is
+        running, warn and return False, so that the topic can still be used without compaction."""
         try:
             await exclude_old_brokers(self._namespace, "compaction")
         except OldBrokerError as error:
@@ -436,7 +437,8 @@ class Topics:
     # --- changing the streams ---
 
     async def finish(self, name: str) -> None:
-        """Complete a topic's pending change or deletion. Raises as `delete` and `create`, and `StreamConflictError`."""
+        """Complete a topic's pending change by creating, updating or deleting the streams of its partitions. Raises
+        `StreamConflictError`, and the same errors as `create` and `delete`."""
         for _ in range(MAX_ATTEMPTS):
             topic = (await self.stored()).get(name)
             if topic is None or topic.state is State.READY:
@@ -465,7 +467,7 @@ class Topics:
             )
 
     async def _withdraw_if_used(self, topic: Topic) -> None:
-        """Undo the creation of partitions, and raise, if one of their streams has received records meanwhile."""
+        """Cancel the creation of partitions and raise `TopicExistsError` if a new partition's stream has records."""
         try:
             if topic.state is State.CHANGING and topic.name != OFFSETS_TOPIC:
                 await self._check_unused(topic)
@@ -505,7 +507,8 @@ class Topics:
         await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
 
     async def store_compaction(self, topic: Topic, partition: int) -> None:
-        """Make a stream's compaction policy match its topic again, after a native change or one by release 0.2.0."""
+        """Store a topic's compaction policy in a partition's stream. The two can differ after a change made through the
+        stream API or by release 0.2.0."""
         stream, records = topic.stream(partition), NamespaceSettings(self._tree, self._context.path)
         own = await self._context.settings(stream).own()
         if with_compaction(topic, own) != own:
@@ -529,7 +532,7 @@ class Topics:
 
 
 def _adopted_id(name: str, marker: bytes) -> str:
-    """Hash a topic's name with the random id stored in its stream, so that renaming the stream changes the topic id."""
+    """Derive the id of a topic made from an existing stream, by hashing the topic's name and the stream's random id."""
     return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
 
 
@@ -556,7 +559,7 @@ def _has_id(topics: Mapping[str, Topic], topic: Topic) -> bool:
 
 
 def _same_intent(current: Topic | None, topic: Topic) -> bool:
-    """Return whether two versions of a topic differ at most in the choice of leaders."""
+    """Return whether the stored topic `current` still equals `topic`, ignoring which brokers lead its partitions."""
     if current is None or len(current.leaders) != len(topic.leaders):
         return False
     return replace(current, leaders=topic.leaders) == topic
@@ -569,7 +572,7 @@ def _finished(topic: Topic, result: Topic | None, topics: Mapping[str, Topic]) -
 
 
 def _check_limits(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> None:
-    """Refuse new topics, partitions and configurations beyond the limits. Other changes are always possible."""
+    """Raise `TopicLimitError` if added topics, partitions or configurations make the stored topic list too large."""
     grown = (
         name not in old or len(topic.leaders) > len(old[name].leaders) or topic.configs != old[name].configs
         for name, topic in new.items()

@@ -115,8 +115,8 @@ def _checked(name: str, given: str) -> str:
 
 
 def for_level_0(configs: Configs) -> dict[str, str | None]:
-    """Return topic configurations that brokers of release 0.2.0 can read, by resetting those that it does not know.
-    Raises `InvalidTopicConfigError` if one of those has a value other than its default."""
+    """Return a topic's configurations with the keys unknown to release 0.2.0 set to None, so that such brokers can read
+    them. Raises `InvalidTopicConfigError` if one of these keys has a non-default value."""
     for name in sorted(NEWER_THAN_LEVEL_0 & configs.keys()):
         if configs[name] not in (None, TEXTS[name][1]):
             raise InvalidTopicConfigError(
@@ -158,7 +158,8 @@ def check_lags(configs: Configs) -> None:
 
 
 def compaction_policy(topic: Topic) -> CompactionPolicy | None:
-    """Return how a topic is compacted, or None. Raises `InvalidTopicConfigError`, as release 0.2.0 stores any text."""
+    """Return a topic's compaction policy, or None if the topic is not compacted. Raises `InvalidTopicConfigError` for
+    an invalid stored configuration, which is possible because release 0.2.0 did not validate these values."""
     if not topic.compacts:
         return None
     try:
@@ -176,7 +177,8 @@ def compaction_policy(topic: Topic) -> CompactionPolicy | None:
 
 
 def with_compaction(topic: Topic, own: Settings) -> Settings:
-    """Return a partition's settings with its topic's compaction policy, if that is enabled. An invalid one is none."""
+    """Return a partition's stream settings (`own`) with the topic's compaction policy applied, if the topic has
+    compaction enabled. If that policy is invalid, the result has no compaction policy."""
     if not topic.compaction_enabled:
         return own
     settings = {key: value for key, value in own.items() if key != policies.COMPACTION}
@@ -187,10 +189,10 @@ def with_compaction(topic: Topic, own: Settings) -> Settings:
 
 
 def configured_settings(topic: Topic, own: Settings, model: Settings, default: StreamPolicy) -> dict[str, Any]:
-    """Return a partition's stream settings, `own`, with the topic's retention and segment configurations applied.
+    """Return a partition's stream settings with the topic's retention and segment configurations applied.
 
-    Retention limits that the topic does not set come from the settings `model`. These are the partition's own, or those
-    of partition 0 for a new partition.
+    `own` holds the partition's current settings. `model` supplies the retention limits that the topic does not set:
+    pass `own` for an existing partition, and the settings of partition 0 for a new one.
     """
     own = with_compaction(topic, own)
     configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
@@ -210,10 +212,8 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
 
 
 def _inherits(topic: Topic, settings: Settings) -> bool:
-    """Return whether a partition inherits from the namespace the retention limits that its topic does not set.
-
-    A renamed stream keeps its stored limits instead, because it becomes a new topic without the old configurations.
-    """
+    """Return whether a partition uses the namespace's retention limits where its topic sets none. A renamed stream does
+    not: it becomes a new topic without the old configurations, so it keeps its stored limits."""
     group = settings.get(policies.RETENTION)
     return group is None or settings.get(INHERITING) == [topic.id, group]
 
@@ -262,7 +262,7 @@ def upgraded_settings(topic: Topic, own: Settings) -> Settings:
 
 
 def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPolicy:
-    """Return the policy of a partition, given its stream's settings and the namespace's."""
+    """Return a partition's stream policy, combining topic configs, stream settings and namespace defaults."""
     own = with_compaction(topic, upgraded_settings(topic, own))
     policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
     if policy.retention is None or policies.RETENTION not in own or topic.compacted:
@@ -278,7 +278,7 @@ def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPo
 
 
 def default_configs(effective: StreamPolicy) -> dict[str, str]:
-    """Return the values that apply unless a topic sets its own, given the effective policy of its streams."""
+    """Return the default values of Kafka's topic configs, taking retention and segment limits from a stream policy."""
     values = {name: default for name, (_, default, _) in NUMBERS.items()}
     if (retention := effective.retention) is not None and retention.mode is RetentionMode.AUTO:
         values["retention.ms"] = -1 if retention.max_age is None else round(min(retention.max_age * 1000, MAX_LONG))

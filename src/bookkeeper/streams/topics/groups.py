@@ -122,7 +122,7 @@ def commit_change(
 
 
 def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = None) -> Change:
-    """Return the offsets topic entry that deletes a group's offsets in these partitions, or with None the group."""
+    """Build the offsets topic entry that deletes a group's offsets, or the whole group if `partitions` is None."""
     return {"g": group_id, "remove": None if partitions is None else list(partitions)}
 
 

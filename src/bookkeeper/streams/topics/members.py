@@ -42,7 +42,7 @@ class Node(NamedTuple):
 
     @property
     def address(self) -> str:
-        """`HOST:PORT` of its first listener."""
+        """The `HOST:PORT` of the broker's first listener."""
         return str(next(iter(self.endpoints.values())))
 
     def encode(self) -> bytes:
@@ -56,9 +56,9 @@ def age_rank(path: str) -> str:
 
 
 async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = None) -> dict[int, Node]:
-    """Return the running brokers by node id, oldest first. `known` is an earlier result, which saves reads.
+    """Return the running brokers by node id, oldest first. Pass an earlier result as `known` to save reads.
 
-    Of two registrations with one id, the newer counts if the address is the same, as after a restart; else the older.
+    If an id is registered twice, the older registration wins, unless both have the same address, as after a restart.
     """
     directory = f"{namespace.path}/{DIRECTORY}/brokers"
     listing = await namespace.context.tree.children(directory, fresh=True)
@@ -78,7 +78,7 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
 
 
 async def old_brokers(namespace: Namespace) -> list[Node]:
-    """Return the running brokers of release 0.2.0."""
+    """Return the registered brokers that still run release 0.2.0 of this package."""
     return [node for node in (await read_brokers(namespace)).values() if not node.level]
 
 

@@ -23,7 +23,7 @@ MAX_EPOCH = (1 << 31) - 1
 
 
 class Offsets(NamedTuple):
-    """The range of a partition's records."""
+    """The start and end offsets of a Kafka partition."""
 
     start: int
     """The offset of the oldest retained record, or `end` if there is none."""
@@ -72,7 +72,7 @@ async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> i
 
 
 def epoch_of(ledger_id: int) -> int:
-    """Derive the Kafka leader epoch of a ledger's records from its id. It increases only after a metadata restore."""
+    """Return the Kafka leader epoch of a ledger's records: the id's high bits, which grow after a metadata restore."""
     return min(ledger_id >> BLOCK_BITS, MAX_EPOCH)
 
 
@@ -101,12 +101,12 @@ async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
 
 
 async def partition_offsets(namespace: Namespace, topic: Topic) -> list[Offsets]:
-    """Return the start and end offset of each partition, in order. Raises as `stream_offsets`."""
+    """Return the start and end offset of each partition, in order. Raises `StreamNotFoundError` and read errors."""
     return await gather_bounded(lambda stream: stream_offsets(namespace, stream), topic.streams, CONCURRENT_STREAMS)
 
 
 async def group_lag(namespace: Namespace, group: StoredGroup) -> dict[TopicPartition, Lag]:
-    """Return a group's progress in each existing partition that it has committed to. Raises as `stream_offsets`."""
+    """Return a consumer group's lag in each existing partition for which the group has committed an offset."""
     return (await groups_lag(namespace, {"": group}))[""]
 
 
@@ -152,7 +152,8 @@ class Progress(NamedTuple):
 
 
 async def group_progress(namespace: Namespace, group: StoredGroup) -> list[Progress]:
-    """Return a group's progress in assigned partitions and in topics it committed to. Raises as `stream_offsets`."""
+    """Return a consumer group's committed offset, lag and assigned member per partition. Covers its assigned partitions
+    and every topic in which it has committed an offset. Raises the same errors as `stream_offsets`."""
     lags, owners, topics = await group_lag(namespace, group), group.owners, await Topics(namespace).stored()
     rows = [Progress(*key, lag.committed, lag.start, lag.end, lag.lag, owners.get(key)) for key, lag in lags.items()]
 

@@ -16,7 +16,8 @@ Rows = Mapping[str, int]
 
 
 class Table:
-    """An ordered map of names to integers in one metadata node. Calls raise `StreamMetadataError`, `MetadataError`."""
+    """An ordered map of names to integers, such as brokers' node ids, stored in one metadata node. Its methods raise
+    `StreamMetadataError` and `MetadataError`."""
 
     def __init__(self, tree: RecordTree, path: str) -> None:
         self.path = path
@@ -33,9 +34,9 @@ class Table:
             raise StreamMetadataError(f"cannot read the record {self.path}: {error!r}") from None
 
     async def update(self, change: Callable[[Rows], Awaitable[Rows]], guard: Sequence[Check] = ()) -> Rows:
-        """Replace the rows by compare-and-set, and return the result. Raises `StreamConflictError`.
+        """Replace the rows with `change(rows)` by compare-and-set, and return them. Raises `StreamConflictError`.
 
-        - `guard`: further conditions of the write, which `change` may renew at each attempt.
+        - `guard`: extra checks for the same metadata transaction. `change` may update this list on each retry.
         """
         for _ in range(MAX_ATTEMPTS):
             old = self.decode(node := await self._tree.get(self.path, fresh=True))

@@ -39,7 +39,7 @@ class Origin(StrEnum):
 
 
 class State(StrEnum):
-    """Whether a topic's streams match its entry in the stored topic list."""
+    """A topic's lifecycle state: ready, being created or changed, or being deleted."""
 
     READY = "ready"
     CHANGING = "changing"
@@ -74,7 +74,7 @@ class Topic:
         return [self.stream(partition) for partition in range(self.partitions)]
 
     def offline(self, brokers: Container[int]) -> list[int]:
-        """Return the partitions whose leader is not among these node ids."""
+        """Return the partitions whose leader is not running, given the node ids of the running brokers."""
         return [index for index in range(self.partitions) if self.leaders[index] not in brokers]
 
     @property

@@ -79,8 +79,8 @@ class OfflineBookie:
     async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
         """Check that it is safe to delete a bookie's files: the bookie must be stopped.
 
-        With `of_cookie`, its cookie in the metadata store is to be deleted too. The files must then belong to this
-        cluster, because otherwise that cookie is another bookie's.
+        Set `of_cookie` if the bookie's cookie in the metadata store will be deleted too. The files must then belong to
+        the connected cluster, or a different bookie's cookie would be deleted.
         """
         await self.check_stopped()
         if of_cookie and await self.cookies():
@@ -154,9 +154,9 @@ def announce_files(config: ServerConfiguration, what: str) -> None:
 async def open_bookie(
     runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False
 ) -> AsyncIterator[OfflineBookie]:
-    """Determine a bookie's id, connect to its metadata store, and check that its cookies name that cluster.
+    """Connect to a bookie's metadata store, and yield an `OfflineBookie` for commands that work on the bookie's files.
 
-    `any_cluster`: skip the check, for a command that concludes nothing about the files from the store. Raises
+    Unless `any_cluster` is set, check that the bookie's cookies belong to the cluster in that store. Raises
     `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
     """
     identity = await identify(runtime, config)

@@ -77,7 +77,7 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
 
 
 async def _with_progress(runtime: Runtime, work: Callable[[Progress], T]) -> T:
-    """Run `work` on a thread with a callback that prints progress, and raises after Ctrl-C to end the work."""
+    """Run `work` on a thread, passing it a callback that prints progress. After Ctrl-C, the callback raises."""
     interrupted, due = False, runtime.now()
 
     def progress(step: str) -> None:

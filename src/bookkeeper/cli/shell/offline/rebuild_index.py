@@ -119,7 +119,7 @@ def rebuild_db_ledgers_index(
 def _rebuild(
     runtime: Runtime, config: ServerConfiguration, named: Found, on_progress: Callable[[str], None]
 ) -> dict[str, list[int]]:
-    """Rebuild the ledgers index from metadata, journals and entry logs. Return ledger ids by directory. Blocks."""
+    """Write a new ledgers index in each index directory, and return the ledger ids in each. Does blocking I/O."""
     roots = index_roots(config)
     journaled = ledger_index.scan_journals(runtime, Directories.of(config).journal, on_progress)
     made = {}

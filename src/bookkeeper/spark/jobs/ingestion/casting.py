@@ -32,9 +32,9 @@ _LOCAL = pa.timestamp("us")
 
 
 def convert(values: pa.Array, kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> tuple[pa.Array, Problems]:
-    """Convert a column to the type `kind`. Return it with null for each refused value, and the errors by row.
+    """Cast a column to the type `kind`. Return the new column, with nulls for invalid values, and the errors by row.
 
-    Raises `ValueError` if no value could fit. `zone` and `declared` are as for `conversion.converter`.
+    Raises `ValueError` if the types are incompatible. `conversion.converter` describes `zone` and `declared`.
     """
     source = values.type
     if source == kind:
@@ -131,14 +131,14 @@ def _plain(texts: pa.Array, kind: pa.DataType, declared: bool) -> Iterator[tuple
 
 
 def _is_checked(source: pa.DataType, kind: pa.DataType) -> bool:
-    """Return whether Arrow's cast between these numeric types is exact or fails."""
+    """Return whether Arrow's cast between two numeric types is safe, meaning that it never silently alters a value."""
     if pa.types.is_decimal(source) and pa.types.is_decimal(kind):
         return bool(source.precision + max(0, kind.scale - source.scale) <= 38)  # rescaling wraps at 128 bits
     return (source, kind) == (pa.float32(), pa.float64()) or not any(map(pa.types.is_floating, (source, kind)))
 
 
 def _number_text(values: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Convert numbers to text to be parsed as the type `kind`. Floats bound for an integer type keep every digit."""
+    """Format numbers as text for parsing as the type `kind`. For an integer type, whole floats get no exponent."""
     if not (pa.types.is_floating(values.type) and pa.types.is_integer(kind)):
         return values.cast(pa.string())
     with suppress(pa.ArrowInvalid):

@@ -1,8 +1,8 @@
 """The checkpoint of an ingest, which records the source files whose rows are stored in the stream.
 
-    CHECKPOINT/ingest/state.json              format, sink, stream, and all batches up to its epoch
+    CHECKPOINT/ingest/state.json              format, sink, stream, and all batches up to some epoch (batch number)
     CHECKPOINT/ingest/<epoch>.json            a later batch that is stored
-    CHECKPOINT/ingest/<epoch>-<token>.json    an attempt
+    CHECKPOINT/ingest/<epoch>-<token>.json    an attempt to store a batch
     CHECKPOINT/ingest/<epoch>-notes.json      files that were renamed, removed or left out after that batch
 
 An attempt lists its files and is durable before they are read. The sink publishes the rows and the attempt's random
@@ -38,8 +38,8 @@ MAX_REMOVED = 100_000
 
 @dataclass(frozen=True)
 class Decisions:
-    """The CSV or JSON format details and columns that earlier ingest runs detected, kept so that later runs parse files
-    the same way. Column names are in lower case, except in `names`."""
+    """The CSV or JSON dialect and the columns that earlier ingest runs detected, kept so that later runs parse files
+    the same way. Column names are in lower case in every field except `names`."""
 
     header: str | None = None
     escape: str | None = None
@@ -83,8 +83,8 @@ class Checkpoint:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Lock the checkpoint against other ingest runs. On a file system without locks this does nothing, and the sink
-        rejects one of two conflicting batches instead."""
+        """Lock the checkpoint against other ingest runs. This does nothing on a file system without locks; if two runs
+        then write conflicting batches, one of the commits fails."""
         make_directory(self._files, self._directory)
         if not isinstance(self._files, fs.LocalFileSystem):
             yield
@@ -147,7 +147,7 @@ class Checkpoint:
         return batch
 
     def commit(self, batch: State) -> None:
-        """Record in the checkpoint that a batch is stored. Raises `JobError` if it is not the sink's last commit."""
+        """Mark a written batch of files as ingested. Raises `JobError` if another job has written as the same sink."""
         if _position(self._markers(batch.sink)) != (batch.epoch, batch.token):
             raise JobError(f"another job is writing as the sink {batch.sink}; stop it and run the ingest again")
         stem = f"{self._directory}/{batch.epoch}"

@@ -48,8 +48,8 @@ class Columns:
     ) -> pa.Schema:
         """Return the schema for reading the source files: the `earlier` columns, then new ones. Raises `JobError`.
 
-        The user's `declared` types take precedence. With `typed`, the earlier columns are the stream's, and only those
-        whose type ingest inferred (`inferred`) may widen. Column names ignore case, except in JSON.
+        The user's `declared` types take precedence. If the target stream has a row schema (`typed`), only the columns
+        whose types were `inferred` by ingest may be widened. Column names are case-insensitive, except in JSON.
         """
         if self.has_too_many_keys and json:
             raise JobError(f"the files have more than {MAX_FIELDS:,} different keys; ingest them as unchanged JSON")

@@ -50,9 +50,9 @@ class Dialect:
     comment: str | None = None
 
     def rows(self, lines: Iterable[str], first_line: int, more: Callable[[], Iterable[str]] = tuple) -> Iterator[Row]:
-        """Parse CSV lines, and yield the non-blank rows. `more` gives further lines if the last ends within quotes.
+        """Parse CSV lines, and yield the non-blank rows. Raises `InputError` for a row that is too long.
 
-        Raises `InputError` for a row that is too long.
+        If `lines` ends inside a quoted field, the callback `more` is called to get further lines.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
         feed = _Feed(self, lines, first_line, more)
@@ -78,7 +78,7 @@ class Dialect:
                 yield Row(line, text, fields, error)
 
     def warn_of_backslashes(self, blocks: Iterable[bytes], warn: Callable[[str], None]) -> Iterator[bytes]:
-        """Yield blocks of CSV text unchanged, and warn once if their values depend on the escape character."""
+        """Yield blocks of CSV text unchanged, and warn once if a quoted field has an ambiguous double backslash."""
         warned, count = False, "one, as Spark writes it" if self.backslash else "two"
         for block in blocks:
             fields = re.findall(_quoted(self.quote).encode(), block) if not warned and b"\\" in block else ()
@@ -127,7 +127,7 @@ class _Feed:
         return line
 
     def take(self) -> tuple[int, str]:
-        """Return the line number and text of the current row, and start the next."""
+        """Return the line number and source text of the CSV row just parsed, and clear the row buffer."""
         row = self._line, "".join(self._taken).rstrip("\r\n")
         self._line += len(self._taken)
         self._taken, self._size, self._fields = [], 0, 0

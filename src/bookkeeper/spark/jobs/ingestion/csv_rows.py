@@ -157,7 +157,7 @@ class CsvReader:
 
 
 def _in_one_row(conditions: Iterable[pa.Array]) -> bool:
-    """Return whether some row meets all conditions. Stops evaluating them once no row is left."""
+    """Return whether any row is true in all the boolean arrays. Used to detect blank rows and repeated headers."""
     return all(rows.true_count for rows in accumulate(conditions, pc.and_))
 
 

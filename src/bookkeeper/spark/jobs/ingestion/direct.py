@@ -36,7 +36,7 @@ _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
 
 
 def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
-    """Return whether an ingest needs no SQL: it stores lines, or typed rows whose key and time are plain columns."""
+    """Return whether an ingest can write rows directly to the stream, because Spark SQL has nothing to compute."""
     if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
         return False
     if not shape.typed:

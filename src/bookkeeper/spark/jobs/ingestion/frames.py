@@ -58,7 +58,8 @@ def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) ->
 class FileFrames:
     """Splits an ingest run's new rows into batches, and reads each batch as a DataFrame. Raises `JobError`.
 
-    `stored` is the target stream's row schema. If it is None, `earlier` supplies the columns that earlier runs found.
+    The known columns come from the target stream's row schema (`stored`), or without one from previous runs
+    (`earlier`).
     """
 
     def __init__(
@@ -114,9 +115,10 @@ class FileFrames:
         return rows, bad
 
     def _compare(self, batch: Sequence[Delivery], warnings: list[str]) -> Decisions:
-        """Check a batch's columns against earlier files, and return the parsing choices to checkpoint.
+        """Compare a batch's columns with those of earlier files, and return the parser settings for the checkpoint.
 
-        A renamed column or an unrelated file raises `JobError` for typed rows, and is otherwise added to `warnings`.
+        A mismatch, such as a renamed column, raises `JobError` if rows are stored with a schema and `checkColumns` is
+        on. Otherwise the mismatch is added to `warnings`.
         """
         scanner, before, stored = self._scanner, self._before, self._stored
         options, declared = scanner.options, {name.lower() for name in scanner.declared}
@@ -151,7 +153,7 @@ class FileFrames:
         return self._before
 
     def rows(self, batch: Sequence[Delivery]) -> DataFrame:
-        """Return the rows of a batch with their payload, key and event time."""
+        """Read a batch of source files into a DataFrame that has each row's payload, key and event time."""
         shape, options = self._shape, self._scanner.options
         if self._native:
             stored = self.schema if shape.typed else pa.schema([])
@@ -199,7 +201,7 @@ def _parts(deliveries: Iterable[Delivery]) -> list[Part]:
 
 
 def _grouped(items: Sequence[S], max_items: int, max_bytes: int) -> list[list[S]]:
-    """Split files or their parts into consecutive groups. One that exceeds `max_bytes` forms its own group."""
+    """Group consecutive files or file parts within the count and size limits. An oversized item gets its own group."""
     groups: list[list[S]] = []
     size = 0
     for item in items:

@@ -1,14 +1,14 @@
-"""Decides which rows of an ingest's source files are new, from its checkpoint's file records. No I/O of its own.
+"""Decides which rows of an ingest's source files are new, by comparing the files with those in its checkpoint. No I/O.
 
-A file with the name, size and time of a record is unchanged. Any other gets its state from the first rule that applies:
+A file whose name, size and modification time match the checkpoint is unchanged. Otherwise the first true rule applies:
 
-1. It equals or extends a stored file that is not found elsewhere. Only its further rows are stored.
-2. It equals other stored content (`COPY`), or is the beginning of a listed file (`FRAGMENT`).
-3. It has overwritten a stored file and kept its lines (`CHANGED`), so its new rows cannot be told from the old.
+1. The file equals or extends an ingested file that is not found elsewhere. Only the added rows are ingested.
+2. It equals other ingested content (`COPY`), or is a prefix of another source file (`FRAGMENT`).
+3. It has overwritten an ingested file and kept that file's lines (`CHANGED`), so new rows cannot be told from old ones.
 4. Otherwise all its rows are new.
 
-Rule 1 assigns the longest records first, so equal content wins over a common beginning. Where a rule chooses between
-two readings, its notice names the option for the other.
+Rule 1 matches the longest ingested files first, so equal content wins over a common prefix. In an ambiguous case, the
+message to the user names the option that overrides the decision.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class Inventory:
         return dict(found)
 
     def lengths(self, file: SourceFile) -> list[int]:
-        """Return the lengths of the content that was ingested earlier from a file's path."""
+        """Return the lengths previously ingested from a file's path, at which to compare its prefixes with old data."""
         return [length for each in self._history(file)[-PROBES_PER_LINE:] for length in (each.length, each.inherited)]
 
     def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
@@ -186,8 +186,8 @@ class Inventory:
         return found
 
     def _still_applies(self, known: FileRecord) -> bool:
-        """Return whether a checkpoint record is still valid. The record of a skipped file is not if the options or
-        rules for skipping have changed, so that the file is considered again."""
+        """Return whether the checkpoint's record of a file is still valid. A skipped file's record becomes invalid when
+        the options or rules for skipping change, so that ingest considers the file again."""
         if known.state in _COPIES:
             return self._skip_copies and (self._identity != "path" or known.original == known.name)
         return known.state != FileState.CHANGED or (self._on_change != "store" and known.head is not None)
@@ -200,8 +200,7 @@ class Inventory:
         return [self._known[key] for key in self._by_path.get(self._path(file.path), ())]
 
     def _scope(self, path: str) -> str:
-        """Return the key that limits duplicate detection. With `fileIdentity=path` it is the file's path, so only files
-        at the same path count as duplicates. Otherwise it is the same for all files."""
+        """Return the key within which files can be duplicates: the path with `fileIdentity=path`, else a constant."""
         return self._path(path) if self._identity == "path" else ""
 
     def _warn(self, notice: str, *values: object) -> None:
@@ -240,10 +239,8 @@ class Inventory:
                 return
 
     def _assign(self, keys: Sequence[str], surveys: Sequence[Survey]) -> None:
-        """Pair the checkpoint records `keys`, which describe equal content, with files that start with that content.
-
-        Name, path, modification time and inode break ties, as between two logs that start with the same banner.
-        """
+        """Match source files to the checkpoint records `keys` when content alone cannot tell the files apart, as with
+        two logs that start with the same banner. Name, path, modification time and inode break the tie."""
         quiet = [each for each in surveys if self._known[keys[0]].may_be_banner and ROTATED.search(each.file.name)]
         rounds: list[tuple[Sequence[Survey], Callable[[FileRecord], object]]] = [
             (quiet, lambda each: (each.digest, each.modified, each.inode)),
@@ -414,8 +411,7 @@ class Inventory:
         return True
 
     def _is_edit(self, old: FileRecord, survey: Survey, backup: SourceFile | None) -> bool:
-        """Return whether a file is an edited version of the ingested file `old`, rather than new data under its name.
-        `backup`, if given, is a file that may still hold the old content, for comparing lines."""
+        """Return whether a source file is an edit of the ingested file `old`, not a new file with the same name."""
         if self._on_change == "store" or self._name_only or not old.digest:
             return self._on_change != "store"
         if _REUSED.search(old.name) or not self._keeps_lines(old, survey):

@@ -209,7 +209,7 @@ class Listing:
 
 
 def is_number(value: str) -> bool:
-    """Return whether the value of a `name=value` directory is an integer that prints as the same text."""
+    """Return whether a partition directory's value is a plain unsigned integer, as in `day=7` but not `day=07`."""
     return value.isdecimal() and str(int(value)) == value
 
 

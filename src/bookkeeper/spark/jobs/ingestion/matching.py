@@ -26,7 +26,7 @@ class FileColumns:
 
 @dataclass
 class Matcher:
-    """Detects renamed columns and unrelated files by comparing files in order. All names are in lower case."""
+    """Compares each input file's columns with those of earlier files, to detect renames and unrelated files."""
 
     known: set[str]
     """The columns of the stream and of all earlier files."""

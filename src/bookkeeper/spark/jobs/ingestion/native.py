@@ -38,10 +38,8 @@ _STRICT = {
 
 
 def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -> DataFrame:
-    """Cast rows from Spark's own reader to the column types that the user declared, or else to the stream's.
-
-    Adds the `ORIGIN` columns, which hold a row's file, line, text and error.
-    """
+    """Cast a DataFrame from a built-in Spark reader to the column types to ingest, and add the `ORIGIN` columns used in
+    error reports. Types that the user declared take precedence over those of the target stream."""
     unknown = {LINE: "bigint", TEXT: "binary", PROBLEM: "string"}
     rows = rows.withColumns({FILE: F.lit(name)} | {key: F.lit(None).cast(kind) for key, kind in unknown.items()})
     present = {each.lower(): each for each in data_columns(rows)}
@@ -135,7 +133,8 @@ def _path(file: SourceFile) -> str:
 
 
 def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType, declared: Types) -> StructType:
-    """Return the schema for reading ORC. Raises `JobError` for nanosecond times that are not declared as text."""
+    """Return a schema that reads ORC files without rounding their timestamps. Raises `JobError` if a column has
+    nanoseconds, which Spark would drop, unless the user declared that column as a string."""
     texts = {name.lower() for name, kind in declared.items() if kind == pa.string()}
     exact = {each.name for each in schema if each.name.lower() in texts and each.dataType == TimestampType()}
     schema = StructType([StructField(each.name, StringType()) if each.name in exact else each for each in schema])
@@ -152,7 +151,8 @@ def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType,
 
 
 def _times_as_text(kind: DataType) -> DataType | None:
-    """Return a Spark type that reads only the timestamps within `kind`, as strings, or None if it contains none."""
+    """Return a Spark type reduced to its timestamp fields, with each typed as a string; None if it has no timestamps.
+    Reading ORC with the result reveals nanoseconds that Spark would otherwise drop."""
     if isinstance(kind, StructType):
         fields = [StructField(each.name, text) for each in kind if (text := _times_as_text(each.dataType))]
         return StructType(fields) if fields else None

@@ -59,14 +59,14 @@ def spark_types(stream: pa.NativeFile) -> dict[str, pa.DataType]:
 
 
 def in_spark_type(values: pa.Array, own: pa.DataType, wanted: pa.DataType) -> pa.Array:
-    """Cast a Parquet column to `own`, its Spark-compatible type. Timestamps are left unchanged, keeping their
-    nanoseconds, if they are already text or the target type `wanted` is string. Raises `pa.ArrowException`."""
+    """Cast a Parquet column to the Spark-compatible type `own`. To keep its nanoseconds, a timestamp column is not cast
+    if it is already text or will be stored as text (`wanted` is string). Raises `pa.ArrowException`."""
     textual = pa.types.is_timestamp(own) and pa.string() in (wanted, values.type)
     return values if textual else values.cast(own)
 
 
 def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[str, pa.DataType]:
-    """Return a Parquet file's column types. Times that use their nanoseconds become text. Raises `ValueError`."""
+    """Return a Parquet file's column types, with string for timestamps that need nanoseconds. Raises `ValueError`."""
     file, columns = pq.ParquetFile(stream), spark_types(stream)
     if len(columns) < len(file.schema_arrow):
         raise ValueError("two columns have the same name")
@@ -87,8 +87,7 @@ def parquet_batches(
 ) -> Iterator[pa.RecordBatch]:
     """Yield a Parquet file's rows in order, as Arrow batches. Raises `ValueError`.
 
-    INT96 timestamps are read in both microseconds, which lose digits, and nanoseconds, which overflow after the year
-    2262. A column with sub-microsecond digits in a batch is returned as text.
+    An INT96 timestamp column with sub-microsecond digits becomes text, as Arrow's nanoseconds overflow after 2262.
     """
     options = {"page_checksum_verification": True, "buffer_size": 1 << 20, "pre_buffer": False}
     file, fine = (pq.ParquetFile(stream, coerce_int96_timestamp_unit=unit, **options) for unit in ("us", "ns"))
@@ -131,7 +130,7 @@ def _remainder(micros: pa.Array, nanos: pa.Array) -> pa.Array:
 
 
 def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
-    """Return the type that merges two files' column types. Values are checked later. Raises `ValueError`."""
+    """Return a common type for a column whose type differs between files. Raises `ValueError` if there is none."""
     if pa.string() in (one, other) and any(map(pa.types.is_timestamp, (one, other))):
         return pa.string()
     if pa.types.is_struct(one) and pa.types.is_struct(other):

@@ -72,7 +72,7 @@ class ReaderOptions:
         return [key for key in self.given if key in _NAMES and _NAMES[key] not in (*LISTING, *PARSING[self.format])]
 
     def spark_only(self) -> list[str]:
-        """Return the given options that only Spark's own reader implements, at least with the given value."""
+        """Return the names of the options that need Spark's file reader, as this package's parser cannot apply them."""
         values = {"mode": "failfast", "mergeschema": "true"}
         if self.format == "csv":
             quote = re.escape(self.get("quote") or '"')

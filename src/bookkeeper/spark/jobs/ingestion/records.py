@@ -112,8 +112,8 @@ class RecordShape:
         return rows.withColumn(name, F.when(F.isnull(PROBLEM), column(name)).otherwise(F.raise_error(message)))
 
     def for_sink(self, rows: DataFrame, stream: str, counts: Observation) -> tuple[DataFrame, dict[str, str]]:
-        """Return the DataFrame and write options to pass to the sink for these validated rows. The observation `counts`
-        receives the total (`rows`) and invalid (`bad`) row counts."""
+        """Return the DataFrame and options for writing validated input rows to a stream. The Spark `Observation` in
+        `counts` receives the numbers of all rows and of invalid rows."""
         rows = rows.observe(counts, F.count(F.lit(1)).alias("rows"), F.count(PROBLEM).alias("bad"))
         bad = F.isnotnull(PROBLEM)
         if self.dead_letters:

@@ -1,7 +1,7 @@
 """Reads source files into Arrow batches, without Spark.
 
-Each batch has the data columns and the `ORIGIN` columns: a row's file, line, text and, if it is bad, error message. A
-fault that hides the rest of a file raises `JobError`.
+Besides the data, each batch has the `ORIGIN` columns: each row's file, line number, source text and any parse error. An
+error that makes the rest of a file unreadable raises `JobError`.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Scanner:
         return bool({"sep", "delimiter", "quote", "linesep"} & set(self.options.spark_only()))
 
     def with_delimiter(self, files: Sequence[SourceFile]) -> Scanner:
-        """Return a scanner with the delimiter of the first unambiguous CSV file, unless one is already known."""
+        """Return a scanner whose CSV delimiter, if not yet set, is detected from the first multi-column file."""
         for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
             with suppress(JobError):  # the survey reports errors
                 if not file.name.endswith(HADOOP_CODECS) and (layout := self.csv_layout(file)).used > 1:
@@ -163,8 +163,8 @@ class Scanner:
         return decided
 
     def has_most_lines(self, file: SourceFile, other: SourceFile, least: int) -> bool:
-        """Return whether `file` contains over half of the distinct lines of `other`, which suggests that it is an
-        edited version. They must share at least `least` lines, not counting a header."""
+        """Return whether `file` looks like an edited version of `other`: it contains over half of the distinct lines of
+        `other`, and no fewer than `least` of them, not counting a header."""
         with suppress(JobError):  # the other file may be outside the source, and unreadable
             wanted = set(islice(self.line_checksums(other), COMPARED_LINES))
             kept = len(wanted.intersection(self.line_checksums(file)))
@@ -215,7 +215,7 @@ class Scanner:
         return found
 
     def scan(self, parts: Iterable[Part], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield the rows in parts of files in order, converted to `schema`. Small CSV files are converted together."""
+        """Read the given parts of input files in order, and yield their rows as Arrow batches cast to `schema`."""
         raw = (batch for part in parts for batch in self._read(part, schema, warn))
         nested = [each for each in schema if pa.types.is_nested(each.type)]
         for batch in _gathered(raw):
@@ -278,7 +278,7 @@ class Scanner:
             LineSurvey(found, options.line_separator, probes, lengths).read(blocks(text, options.line_separator))
 
     def _text(self, part: Part, stream: pa.NativeFile) -> Iterator[bytes]:
-        """Yield the text of a part of a file. Raises `JobError` if it has changed since the file was fingerprinted."""
+        """Yield the text of a range of a file. Raises `JobError` if the text changed after the ingest was planned."""
         start, end, at, crc = part.start.offset, part.end.offset, 0, part.start.crc
         if part.seek is None:
             chunks = decoded(chunks_of(stream, 0, part.file.size), self.options.encoding, verify=True)

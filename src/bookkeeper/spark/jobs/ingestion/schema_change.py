@@ -1,7 +1,7 @@
-"""How an ingested batch changes the columns of a typed stream.
+"""Works out how an ingested batch changes a stream's row schema.
 
-The sink adds and widens columns. A conversion, such as bigint to double, is done here, because it needs a check of the
-stored values. A schema version is never removed, so the batch's own rows are checked first too.
+The sink itself adds and widens columns. This module handles type conversions, such as bigint to double, which need a
+check of the stored values. The batch's rows are also checked first, because a schema change cannot be undone.
 """
 
 from __future__ import annotations

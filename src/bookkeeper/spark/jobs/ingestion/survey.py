@@ -104,7 +104,7 @@ class Survey:
 
 
 class Fingerprint:
-    """The running digest and position of a file's content."""
+    """Hashes a file as it is read, so that its content can be recognised later. Also counts the bytes and lines."""
 
     def __init__(self, file: SourceFile, separator: bytes | None) -> None:
         # Equal files in different partitions hold different rows.
@@ -142,8 +142,8 @@ class LineSurvey:
     """Scans a line-based file to hash its content, find split points, and find where earlier ingests of it stopped."""
 
     def __init__(self, found: Survey, separator: bytes | None, probes: Probes, lengths: Collection[int]) -> None:
-        """Prepare a scan that stores its results in `found`. The file is also hashed up to each length in `probes` and
-        `lengths`, to detect whether it starts with content that is already ingested."""
+        """Prepare to scan the lines of an input file, storing the results in `found`. `probes` and `lengths` give the
+        sizes of the file prefixes to hash, which reveal whether the file starts with already ingested content."""
         self._found, self._separator, self._probes, self._lengths = found, separator, probes, set(lengths)
         self._content, self._first, self._last = Fingerprint(found.file, separator), list[int](), list[int]()
         self._csv = found.layout if isinstance(found.layout, CsvLayout) else None

@@ -1,7 +1,6 @@
-"""Plans a scrub: selects the ledgers and divides their entries among tasks.
+"""Plans a scrub: selects the ledgers to verify and divides their entries among Spark tasks.
 
-For a plain sample of all ledgers, the driver reads only the metadata of the sample. With `since` or ranges of ids it
-reads that of every candidate, to learn its age and whether it exists.
+Sampling reads only the sampled ledgers' metadata. Filtering by age or id range reads the metadata of every candidate.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class ScrubRange(NamedTuple):
     """The number of entries to read, which in a sample is less than the whole range."""
 
     def within(self, unlisted: Unlisted) -> list[tuple[str, int, int]]:
-        """Return the (bookie, first entry, last entry) ranges of missing replicas, clipped to this range."""
+        """Clip the missing replicas in `unlisted` to this entry range, and return them as (bookie, first, last)."""
         found = unlisted.get(self.ledger_id, ())
         return [
             (bookie, max(first, self.first), min(last, self.last))
@@ -63,7 +62,8 @@ class ScrubRange(NamedTuple):
         ]
 
     def runs(self, seed: int, unlisted: Sequence[tuple[str, int, int]]) -> list[tuple[int, int]]:
-        """Return the entry ranges to verify: all, or a random sample plus those known to be missing (`unlisted`)."""
+        """Return the entry ranges to verify. A full scrub takes this whole range. A sampling scrub takes random parts,
+        plus the ranges in `unlisted`, which are missing from bookies' entry lists."""
         if self.wanted == self.last - self.first + 1:
             return [(self.first, self.last)]
         rng = random.Random(f"{seed} {self.ledger_id} {self.first}")
@@ -136,7 +136,8 @@ def ledger_version(metadata: LedgerMetadata, last: int) -> LedgerVersion:
 async def plan_of(
     bk: BookKeeper, options: ReadOptions, choice: ScrubScope, seen: VerifiedLedgers = NONE_VERIFIED
 ) -> ScrubPlan:
-    """Plan a scrub. With `since=last`, skip the ledgers in `seen`. Raises the errors of `plan_read`."""
+    """Select the ledgers to scrub and divide them into units of work. The option `since=last` skips the ledgers that an
+    earlier scrub verified (`seen`). Raises the same errors as `plan_read`."""
     selection = await _selected(bk, options, choice, seen)
     if selection is None:
         return ScrubPlan((), (), choice.seed)

@@ -83,7 +83,7 @@ class ScrubScope:
         return self.since == LAST
 
     def asked(self) -> dict[str, Any]:
-        """Return the sampling and age options as JSON to store with a scrub, without the seed, which may be random."""
+        """Return the sampling and `since` options that the user gave, as a dict to save with the scrub's plan."""
         amounts = {"sample": self.ledgers, "sample_entries": self.entries}
         given = {name: amount.number or amount.share for name, amount in amounts.items() if amount is not None}
         return given | ({} if self.since is None else {"since": self.since})

@@ -2,7 +2,7 @@
 
     STATE/00000003/plan.json           the options and the run id
     STATE/00000003/ledgers.parquet     the ledgers and their last entries
-    STATE/00000003/units.parquet       which entries each unit reads
+    STATE/00000003/units.parquet       which entries each unit of work reads
     STATE/00000003/rows/000017.parquet the results of unit 17, once it is finished
     STATE/00000003/clean.parquet       the ledgers verified by this scrub or earlier ones
     STATE/00000003/report.json         the report: the scrub is finished
@@ -47,7 +47,7 @@ UNITS = pa.schema([("unit", pa.int64()), *((name, pa.int64()) for name in ScrubR
 class State:
     """The directory that stores scrubs' progress and results, with a numbered subdirectory for each scrub.
 
-    Raises `OptionError` if it is unusable. `rows_too` also accepts a plain directory of one scrub's result files.
+    Raises `OptionError` if the path is a file, or if it holds files but no such subdirectory and `rows_too` is false.
     """
 
     def __init__(self, place: str, *, rows_too: bool = False) -> None:
@@ -114,7 +114,7 @@ def clean_after(
 
 
 def _changed_options(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Format the earlier values of the options that differ, for an error message."""
+    """For an error message, list the options that changed since a scrub began, with their original values."""
     names = [name for name in sorted({*before, *now}) if before.get(name) != now.get(name)]
     return ", ".join(f"{name}={before[name]}" if name in before else f"no {name}" for name in names)
 
