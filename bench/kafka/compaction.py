@@ -28,6 +28,8 @@ from .__main__ import bookies
 from .protocol import broker
 
 VALUE = bytes(100)
+SETTLE_SECONDS = 11.0
+"""Longer than the bookies' checkpoint interval, so that flushing the filled topic falls into neither measurement."""
 BASELINE_SECONDS = 4.0
 LIMIT_SECONDS = 120.0
 
@@ -78,7 +80,7 @@ def measure(servers: str, metrics: str, topic: str, records: int, rate: float) -
     admin.create_topics([NewTopic(topic, 1, config={"segment.bytes": str(8 << 20)})])[topic].result()
     fill(servers, topic, records)
     producer = Producer({"bootstrap.servers": servers, "linger.ms": 0, "socket.nagle.disable": True})
-    latencies(producer, topic, rate, lambda: wait(0, 1.0))
+    latencies(producer, topic, rate, lambda: wait(0, SETTLE_SECONDS))
     without = latencies(producer, topic, rate, lambda: wait(0, BASELINE_SECONDS))
     compact = [ConfigEntry("cleanup.policy", "compact", incremental_operation=AlterConfigOpType.SET)]
     resource = ConfigResource("topic", topic, incremental_configs=compact)

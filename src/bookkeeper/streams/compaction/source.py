@@ -19,6 +19,9 @@ from ..reading.search import decode_stored
 STEP_RECORDS = 256
 STEP_BYTES = 64 << 10
 
+AHEAD_BYTES = 256 << 10
+"""The read-ahead is small, because large responses would delay the acknowledgements of a broker's producers."""
+
 PRODUCER_MARKER, PRODUCER_SNAPSHOT = b"KP\x01", b"KS\x01"
 """The prefixes of the control records in which a broker stores the state of its producers (spec broker §4)."""
 
@@ -62,7 +65,7 @@ class Source:
                 raise _inconsistent(segment)
             if bounds[0] > bounds[1]:
                 return
-            async with aclosing(ledger.entries(*bounds)) as entries:
+            async with aclosing(ledger.entries(*bounds, window_bytes=AHEAD_BYTES)) as entries:
                 async for entry in entries:
                     block = self._decode(segment, entry)
                     end = block.before + len(block.entries)
