@@ -213,7 +213,7 @@ class Connection(asyncio.Protocol):
                     self._scheduler.finish(self.peer, now)
                 if self._backlog:
                     self._wait_for_slice(sum(map(len, frames)))
-                elif not self.paused:
+                elif self.journal_adds > 1 and not self.paused:
                     self._gather(len(data), len(frames), self.journal_adds - journal_adds, now)
             if self._partial_bytes or self._splitter.pending:
                 self._track_partial_frame()
