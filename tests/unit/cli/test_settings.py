@@ -31,6 +31,8 @@ SPARK_FIRST = {"spark export-stream", "spark ingest", "spark mend", "spark rebui
 """These start Spark before they connect."""
 
 ARGUMENTS = {
+    "acl add": "--principal User:u --operation Read --topic t",
+    "acl remove": "--principal User:u",
     "bookies assign": "b:1 --group g",
     "bookies readonly": "b:1",
     "config set": "gcWaitTime=5 --all",

@@ -51,9 +51,7 @@ def by_objects(entries, part, **options):
     found = []
     for entry, data in enumerate(entries):
         for slot, _, position, txid, payload in decode_entry(data).users():
-            if (entry, 0) <= (entry, slot) < part.first < (entry + 1, 0):
-                continue
-            if part.stop and (entry, 0) <= part.stop <= (entry, slot):
+            if (entry, slot) < part.first or (part.stop and part.stop <= (entry, slot)):
                 continue
             txid, number = max(txid, part.first_txid), part.sequence_id + position - 1
             timed = txid < 1 << 60 and "txidAsTimestamp" not in options
