@@ -78,6 +78,8 @@ API = {
             "bookkeeper.Codec",
             "bookkeeper.KeyedRecord",
             "bookkeeper.RetentionPolicy",
+            "bookkeeper.CompactionPolicy",
+            "bookkeeper.Compacted",
             "bookkeeper.StreamSchema",
             "bookkeeper.RetentionMode",
             "bookkeeper.Retained",
