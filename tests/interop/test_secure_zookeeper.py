@@ -1,5 +1,6 @@
 """Java's clients and ours share ledgers and streams in a ZooKeeper with mutual TLS, SASL and ACLs."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -56,7 +57,8 @@ async def test_each_side_continues_the_others_stream(server, tmp_path):
             ledgers = [f"/ledgers/00/0000/L{each.ledger_id:04d}" for each in (await ours.info("ours")).segments]
             kazoo = ours.client.context.driver._driver.zk._kazoo
             for paths, others_read in ((["/streams/ours", "/streams/theirs"], True), (ledgers, False)):
-                first, second = ({(*entry.id, entry.perms) for entry in kazoo.get_acls(path)[0]} for path in paths)
+                acls = [(await asyncio.to_thread(kazoo.get_acls, path))[0] for path in paths]
+                first, second = ({(*entry.id, entry.perms) for entry in acl} for acl in acls)
                 assert first == second
                 assert ("sasl", "bookkeeper", 31) in first
                 assert (("world", "anyone", 1) in first) == others_read

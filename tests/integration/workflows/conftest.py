@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +11,7 @@ import pytest
 import bookkeeper
 from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.zookeeper import ServerThread
 
 from .operator import Operator, Section
 
@@ -28,6 +29,13 @@ Operating = Callable[..., AbstractAsyncContextManager[Operator]]
 
 both_stores = pytest.mark.parametrize("store", ["zookeeper", "sqlite"], indirect=True)
 """For workflows in which the metadata store has a part; the others run on ZooKeeper, to save time."""
+
+
+@pytest.fixture(scope="session")
+def zookeeper_server(tmp_path_factory):
+    """Not the shared server, on which `doctor` would examine the namespaces that other tests have left."""
+    with closing(ServerThread(tmp_path_factory.mktemp("zookeeper"))) as server:
+        yield server
 
 
 @pytest.fixture

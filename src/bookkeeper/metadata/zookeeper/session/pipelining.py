@@ -2,7 +2,7 @@
 
 kazoo makes five system calls to send one request, and each hands the GIL to the other thread. Here the loop wakes
 kazoo's thread once per iteration, and that thread writes all queued requests together. Their order, the heartbeats and
-the handling of a lost connection remain kazoo's.
+the handling of a lost connection remain kazoo's. A blocking kazoo call on the event loop's thread would deadlock.
 """
 
 from __future__ import annotations
