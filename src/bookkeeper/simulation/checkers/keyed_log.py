@@ -87,7 +87,7 @@ class KeyedLog:
         rows = list(self.completed)
         for segment in self.segments.values():
             if not segment.completed:
-                rows += self.contents.rows(segment.ledger_id, segment.number, len(self.completed))
+                rows += self.contents.rows(segment.ledger_id, segment.number, len(rows))
         return {row.offset: row for row in rows}
 
     def sent(self) -> set[KeyedRecord]:

@@ -200,9 +200,9 @@ class KeyedPrograms:
         await asyncio.sleep(rng.random() * 4)
 
     async def _acknowledge(self, reader: StreamReader, log: KeyedLog, name: str, since: float) -> None:
-        if log.unread is None:  # a compaction in progress may still remove records of the completed segments
-            log.unread = len(log.completed)
         offset = sum(row.position < reader.position for row in log.rows().values())
+        if log.unread is None:  # a compaction in progress may still remove records of the completed segments
+            log.unread = max(len(log.completed), offset)  # a restored position can lie in an open segment
         while (reached := await self._read_some(reader, log, name, offset, since)) is not None:
             offset, log.unread = reached, max(log.unread, reached)
             await reader.ack()
