@@ -6,7 +6,7 @@ _DIRECTORY_LISTS = ("-l", "-ledgerdirs", "--ledgerdirs", "-i", "-indexdirs", "--
 
 
 def translate(command: str, arguments: list[str]) -> list[str]:
-    """Rewrite arguments in the style of Java's `bookkeeper` script into the form that this subcommand accepts."""
+    """Convert the argument syntax of Java's `bookkeeper` script to this subcommand's syntax."""
     if command == "bookie":
         return _join_directories(arguments)
     return _shell(arguments) if command == "shell" else arguments
