@@ -247,6 +247,8 @@ class Log:
         await self.refresh()
         if not self.segments or self.segments[-1].completed or offset <= self.end:
             return offset > self.end
+        if self.ledger_segments[-1].number > self.segments[-1].number:
+            return False  # a roll is unfinished, and after a restore its new segment can have records
         segment, (number, entry) = self.segments[-1], self._last_entry
         ledger, entry = await self._open(segment), entry if number == segment.number else -1
         with suppress(NoSuchEntryError, NoSuchLedgerError):

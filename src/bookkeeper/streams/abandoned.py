@@ -74,8 +74,9 @@ class Abandoned:
     async def hidden(self) -> Hidden | None:
         """Locate the first stored record that readers cannot see yet, if the write lock is free. Changes nothing."""
         if await is_unattended(self._tree, self._paths):
-            for segment in await self._store.listed(NEWEST):
-                if not segment.completed and (found := await self._hidden_in(segment)) is not None:
+            unfinished = [segment for segment in await self._store.listed(NEWEST) if not segment.completed]
+            for segment in unfinished:
+                if (found := await self._hidden_in(segment, blocked=segment is not unfinished[0])) is not None:
                     return found
         return None
 
@@ -138,12 +139,14 @@ class Abandoned:
             await self.try_recover()
             await asyncio.sleep(RECHECK.pause(attempt))
 
-    async def _hidden_in(self, segment: SegmentMetadata) -> Hidden | None:
+    async def _hidden_in(self, segment: SegmentMetadata, *, blocked: bool) -> Hidden | None:
+        """Locate a segment's first hidden record. If it is `blocked` by an earlier open segment, all are hidden. That
+        happens after the restore of a backup that was taken during a roll."""
         try:
             async with await self._store.open(segment) as ledger:
                 if ledger.closed:
-                    return None
-                first = await ledger.read_last_add_confirmed() + 1
+                    return Hidden(segment.number, ledger.id, 0) if blocked and ledger.last_add_confirmed >= 0 else None
+                first = 0 if blocked else await ledger.read_last_add_confirmed() + 1
                 for entry_id in range(first, first + MAX_TRAILING_CONTROLS + 1):
                     try:
                         [entry] = await ledger.read_unconfirmed(entry_id, entry_id)

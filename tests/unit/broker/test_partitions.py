@@ -30,6 +30,7 @@ from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.configs import LARGEST_RECORD
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
+from tests.unit.streams.test_unfinished_roll import append, roll_without_completing
 
 from .rig import batch_of, simulated
 
@@ -243,6 +244,18 @@ async def test_existing_streams_of_every_kind_are_topics(k):
     listed = (await k.call("Metadata", topics=None))["topics"]
     assert {topic["name"]: len(topic["partitions"]) for topic in listed} == {"raw": 1, "keyed": 2, "typed": 1}
     assert [topic.name for topic in await k.topics.list()] == ["keyed", "raw", "typed"]
+
+
+@simulated()
+async def test_an_offset_after_an_unfinished_roll_is_served_after_recovery(k):
+    native = await namespace_on(k.sim, "native")
+    writer = await k.sim.on("native", native.open_writer("t", create=True))
+    await k.sim.on("native", append(writer, "a"))
+    await k.sim.on("native", roll_without_completing(writer))
+    await k.sim.on("native", append(writer, "bc"))
+    assert (await k.fetch(2))["error_code"] == Code.NONE
+    k.sim.cluster.machine("native").kill()
+    assert list((await k.fetch(2, wait_ms=20_000))["records"]) == [2]
 
 
 @simulated()

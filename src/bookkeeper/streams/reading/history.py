@@ -7,12 +7,12 @@ read continues in the file. If compaction has replaced the ledger, the read cont
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from ...client.reader import LedgerReader
-from ...errors import BKError, StreamStateError
+from ...errors import BKError, NoSuchLedgerOnMetadataError, StreamStateError
 from ...runtime.api import Runtime
 from ..archive import find_txid, read_entries, with_copies
 from ..dlsn import DLSN
@@ -26,7 +26,7 @@ from ..segments import SegmentStore
 from ..tags import first_unseen, has_issuer
 from .compacted import Blocks, CompactedSegment, original_entries
 from .search import decode_stored, find_in_ledger
-from .segment_list import after, retained
+from .segment_list import after, lacks_number, numbered, retained
 
 T = TypeVar("T")
 
@@ -118,6 +118,36 @@ class History:
             live = with_copies(live, await self.catalog.offloads.load())
         await self.catalog.check_identity()  # last, so that it covers everything read before
         return live
+
+    async def numbered(self, segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata:
+        """Return the metadata, with the first sequence id, of a segment that the caller has found records in.
+
+        Its writer has thus completed the previous segment. `segments` may be older than that, and so may a restored
+        store. Then the previous segment's records are counted in its ledger, where all of them are visible.
+        """
+        if not lacks_number(segment) or not lacks_number(segment := numbered(segments, segment)):
+            return segment
+        start = DLSN(segment.number, 0, 0)
+        current = {each.ledger_id: each for each in await self.near(start)}
+        if (own := current.get(segment.ledger_id, segment)).completed:
+            return replace(segment, start_sequence_id=own.sequence_id)
+        before = next(current.get(each.ledger_id, each) for each in segments if each.number == segment.number - 1)
+        if (first := (await self.numbered(segments, before)).sequence_id) < 0:  # an old format, without sequence ids
+            return replace(segment, start_sequence_id=0)
+        return replace(segment, start_sequence_id=first + await self.records_before(before, start))
+
+    async def with_sequence_ids(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+        """Return the segments whose first sequence id is known. That omits the segments of old Java writers, and the
+        empty one that a roll has just started."""
+        found = []
+        for listed in segments:
+            if lacks_number(segment := numbered(segments, listed)):
+                with suppress(NoSuchLedgerOnMetadataError):  # removed as empty
+                    if await self.records_before(segment, DLSN(segment.number + 1, 0, 0)):
+                        segment = await self.numbered(segments, segment)
+            if segment.sequence_id >= 0:
+                found.append(segment)
+        return found
 
     async def is_listed(self, segment: SegmentMetadata) -> bool:
         """Return whether a segment is still part of the stream: neither truncated nor removed as empty."""

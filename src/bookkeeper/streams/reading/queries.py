@@ -19,7 +19,7 @@ from .history import Catalog, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
 from .search import decode_stored
-from .segment_list import numbered, retained
+from .segment_list import retained
 
 
 async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
@@ -45,7 +45,8 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
                 raise
             continue
         if found is not None:
-            return list(batch_type(keyed, schema, segment.tag)(numbered(segments, segment), *found).records())[-1]
+            batch = batch_type(keyed, schema, segment.tag)(await history.numbered(segments, segment), *found)
+            return list(batch.records())[-1]
     raise StreamEmptyError("the stream has no records")
 
 
@@ -100,5 +101,5 @@ async def sequence_id_before(history: History, record: Record, count: int) -> in
     for segment in reversed([each for each in retained(segments) if each.number <= record.segment]):
         if (count := count - await history.stored_before(segment, record.position)) <= 0:
             before = await history.records_before(segment, await history.find_stored(segment, -count))
-            return numbered(segments, segment).sequence_id + before
+            return (await history.numbered(segments, segment)).sequence_id + before
     return 0

@@ -169,8 +169,8 @@ class Scan:
                 self._position = position(segment.number, entry + 1, 0)
                 self._counted = self._position, stored.positions[-1]
                 if wanted := stored.users(start.slot if entry == start.entry else 0, self._min_txid):
-                    if lacks_number(segment):  # it has records, so its predecessor is completed by now
-                        segment = numbered(await self._history.near(DLSN(segment.number, 0, 0)), segment)
+                    if lacks_number(segment):
+                        segment = await self._history.numbered(self._segments, segment)
                     whole = kind(segment, entry, wanted)
                     if (batch := whole if until is None else whole.before(until)) is not None:
                         yield batch

@@ -229,11 +229,8 @@ async def _at_sequence_id(
     history: History, segments: Sequence[SegmentMetadata], wanted: int, options: ScanOptions
 ) -> DLSN:
     following, at = 0, None
-    for listed in segments:
-        segment = numbered(segments, listed)
+    for segment in await history.with_sequence_ids(segments):
         base = segment.sequence_id
-        if base < 0:
-            continue
         following = base + await history.records_before(segment, DLSN(segment.number + 1, 0, 0))
         if segment.truncation is Truncation.TRUNCATED or wanted >= following + (not segment.completed):
             continue
@@ -452,7 +449,7 @@ class RangePlanner:
             copy = files.get(segment.ledger_id)
             if copy is None or ledgers.get(segment.ledger_id) == segment:
                 with suppress(NoSuchLedgerOnMetadataError):
-                    return await self._in_ledger(numbered(segments, segment))
+                    return await self._in_ledger(segments, segment)
             if copy is not None:
                 return Extent(segment, copy.entries, True, copy.bytes, copy.rows, copy)
             if newer := await self.history.replacement(segment):
@@ -472,11 +469,12 @@ class RangePlanner:
             await catalog.check_identity()
         return live, copies
 
-    async def _in_ledger(self, segment: SegmentMetadata) -> Extent:
+    async def _in_ledger(self, segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> Extent:
         known = self.layout.at(segment.number)
         ledger = None if known is None else known.source
         if not (isinstance(ledger, Snapshot) and ledger.ledger_id == segment.ledger_id and ledger.metadata.closed):
             ledger = await self._measure(segment)
+        segment = await self.history.numbered(segments, segment) if ledger.last >= 0 else numbered(segments, segment)
         final = ledger.metadata.closed and (segment.completed or ledger.last >= 0)
         return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
 

@@ -50,7 +50,7 @@ class Lag(NamedTuple):
 
 
 def with_offsets(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-    """Return the segments whose first offset is known. Those of old Java writers have none."""
+    """Return the segments whose first offset follows from the metadata. Those of old Java writers have none."""
     known = (numbered(segments, segment) for segment in segments)
     return [segment for segment in known if segment.sequence_id >= 0]
 
@@ -88,7 +88,7 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
     if committed.leader_epoch >= epoch:
         return committed.offset
     history = (await Stream.load(namespace.context, stream)).history
-    segments = with_offsets(await history.segments())
+    segments = await history.with_sequence_ids(await history.segments())
     end = end_of_epoch(segments, committed.leader_epoch, epoch)
     return min(committed.offset, await end_offset(history, segments) if end is None else end)
 
@@ -96,7 +96,7 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
 async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
     """Return the start and end offset of a partition's stream. Raises `StreamNotFoundError` and read errors."""
     history = (await Stream.load(namespace.context, stream)).history
-    segments = with_offsets(await history.segments())
+    segments = await history.with_sequence_ids(await history.segments())
     return Offsets(await start_offset(history, segments), await end_offset(history, segments))
 
 
@@ -122,7 +122,7 @@ async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) ->
     async def read(key: TopicPartition) -> dict[str, Lag]:
         try:
             history = (await Stream.load(namespace.context, topics[key[0]].stream(key[1]))).history
-            segments = with_offsets(await history.segments())
+            segments = await history.with_sequence_ids(await history.segments())
         except StreamNotFoundError:
             return {}  # deleted, and the topic list does not say so yet
         start, end, lags = await start_offset(history, segments), await end_offset(history, segments), {}
