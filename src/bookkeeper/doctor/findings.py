@@ -384,7 +384,7 @@ def journal_failed(picture: Picture) -> Finding | None:
         Severity.DANGER,
         f"the journal of {', '.join(found)} has failed: the bookie only serves reads, and cannot be fenced",
         "the bookie continues by itself when the disk works again. Otherwise stop it cleanly, and follow 'Replace a "
-        "disk' in docs/operations.md",
+        "disk' in docs/failures.md",
     )
 
 

@@ -1,4 +1,4 @@
-"""An operator: runs the commands of docs/operations.md, and knows what was written to the cluster.
+"""An operator: runs the commands of docs/operations.md and failures.md, and knows what was written to the cluster.
 
 A command is given as the page prints it, with `$NAME` where the operator says which. One that the workflow's section
 does not print is an error, and so is one that is printed there and not run: page and tests cannot part.
@@ -29,7 +29,7 @@ from tests.support.scrub import bad_copies
 from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "operations.md"
+PAGES = [ROOT / "docs" / name for name in ("operations.md", "failures.md")]
 PAUSE_SECONDS = 0.1
 
 
@@ -45,16 +45,17 @@ class Section:
         """The section for `test_w07_...`: the one with the anchor `w7-...`."""
         number = re.match(r"test_w(\d\d)_", name)
         assert number, f"{name} names no workflow"
-        section = re.search(rf'^<a id="w{int(number[1])}-.*?^### .*?(?=^##)', PAGE.read_text() + "\n##", re.M | re.S)
-        assert section, f"docs/operations.md has no section for W{int(number[1])}"
+        text = "".join(page.read_text() + "\n##\n" for page in PAGES)
+        section = re.search(rf'^<a id="w{int(number[1])}-.*?^##+ .*?(?=^##)', text, re.M | re.S)
+        assert section, f"the manual has no section for W{int(number[1])}"
         return cls(frozenset(re.findall(r"^ *((?:bookkeeper|curl) [^#\n]*[^#\s])", section[0], re.M)))
 
     def run(self, command: str) -> None:
-        assert command in self.printed, f"docs/operations.md does not print: {command}"
+        assert command in self.printed, f"the manual does not print: {command}"
         self.ran.add(command)
 
     def check_all_ran(self) -> None:
-        assert self.printed - self.ran == set(), "printed in docs/operations.md, and not run"
+        assert self.printed - self.ran == set(), "printed in the manual, and not run"
 
 
 @dataclass

@@ -300,7 +300,7 @@ def decide_start(
     names = ", ".join(directory.path for directory in missing)
     if not allow_expansion:
         raise InvalidCookieError(
-            f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/operations.md, "
+            f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/failures.md, "
             "such as with `bookkeeper shell remove-disk`. If only the cookie is lost, run `bookkeeper shell "
             "repair-cookie`. A newly added journal directory needs allowStorageExpansion"
         )
@@ -309,7 +309,7 @@ def decide_start(
     if lost:
         raise InvalidCookieError(
             f"{', '.join(lost)} had a cookie and has lost it: the data that was there is missing. "
-            "Mount the disk, or follow 'Replace a disk' in docs/operations.md"
+            "Mount the disk, or follow 'Replace a disk' in docs/failures.md"
         )
     _all_empty(missing, "storage can only be expanded by empty directories")
     return StartDecision(StartAction.EXPAND, master, version)
