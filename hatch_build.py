@@ -87,7 +87,7 @@ def run_mypyc(target: Path) -> dict[str, Any]:
         return {"failure": f"it was built with {compiled.VARIABLE}=0"}
     if missing := missing_tool():
         return {"failure": f"it was built without {missing}"}
-    print("compiling the data path with mypyc", file=sys.stderr)
+    print("compiling the data path with mypyc; this takes one to two minutes", file=sys.stderr)
     with tempfile.TemporaryDirectory() as work:
         copy, out = Path(work, "bookkeeper"), Path(work, "out")
         shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("__pycache__", compiled.BINARIES))
