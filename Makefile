@@ -171,7 +171,7 @@ test-interop-history: jdk setup ### random operations on a mixed Java and Python
 	$(COMPILED) $(BIN)/pytest tests/interop/test_history.py -m interop --rounds $(ROUNDS) --seed $(SEED)
 
 .PHONY: compatibility
-compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/compatibility.md
+compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/interop-results.md
 	for version in 4.17.3 4.18.0; do \
 	  PEER_VERSION=$$version $(COMPILED) $(PARALLEL) tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
 	done

@@ -97,6 +97,7 @@ nav:
       - docs/http.md
       - docs/limits.md
       - docs/compatibility.md
+      - docs/interop-results.md
       - docs/performance.md
   - Development:
       - CONTRIBUTING.md

@@ -27,11 +27,11 @@ REPORT = pytest.StashKey[Report]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rounds", type=int, default=50, help="interop: steps of the random history")
     parser.addoption("--seed", type=int, action="append", help="interop: a random history to run; may be repeated")
-    parser.addoption("--record", action="store_true", help="interop: put what was seen into docs/compatibility.md")
+    parser.addoption("--record", action="store_true", help="interop: put what was seen into docs/interop-results.md")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "verifies(area, what): a line of docs/compatibility.md")
+    config.addinivalue_line("markers", "verifies(area, what): a line of docs/interop-results.md")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -39,7 +39,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if here in item.path.parents:
             if item.get_closest_marker("verifies") is None:
-                raise pytest.UsageError(f"{item.nodeid} needs @verifies, for its row in docs/compatibility.md")
+                raise pytest.UsageError(f"{item.nodeid} needs @verifies, for its row in docs/interop-results.md")
             item.add_marker(pytest.mark.interop)
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(SECONDS))
