@@ -73,6 +73,10 @@ class Operator:
     async def run(self, command: str, code: int = 0, **names: object) -> str:
         """A command of the page; `names` are put in. Returns what it prints, errors too."""
         self.section.run(command)
+        return await self.extra(command, code, **names)
+
+    async def extra(self, command: str, code: int = 0, **names: object) -> str:
+        """Like `run`, for a check or variant that the manual does not print."""
         return await self.command(Template(command).substitute(names).removeprefix("bookkeeper "), code)
 
     async def command(self, words: str, code: int | None = 0) -> str:
@@ -86,6 +90,10 @@ class Operator:
     async def http(self, command: str, bookie: BookieProcess, status: int | None = 200) -> Answer:
         """A `curl` of the page, of a bookie's HTTP API. `status` None: whatever it is."""
         self.section.run(command)
+        return await self.extra_http(command, bookie, status)
+
+    async def extra_http(self, command: str, bookie: BookieProcess, status: int | None = 200) -> Answer:
+        """Like `http`, for a request that the manual does not print."""
         port = dict(line.split("=", 1) for line in bookie.configuration.read_text().splitlines())["httpServerPort"]
         answer = await curl(Template(command).substitute(HTTP=f"127.0.0.1:{port}"))
         assert status in (None, answer.status), f"{command}: {answer}"

@@ -43,7 +43,7 @@ async def test_w15_damage_that_nobody_has_seen(operating: Operating) -> None:
         await rot(op, victim, ledger, entry)
         await op.cluster.restart(victim)
         look = "bookkeeper shell why $LEDGER $ENTRY"
-        assert (await op.run(look, LEDGER=ledger, ENTRY=entry)).count("has a good copy") == 2
+        assert (await op.extra(look, LEDGER=ledger, ENTRY=entry)).count("has a good copy") == 2
         assert not await op.has_all_copies()
         await op.command("shell autorecovery -enable")
         await op.run("bookkeeper shell forceauditchecks -calc")

@@ -19,9 +19,9 @@ async def test_w01_a_cluster_is_made(operating: Operating) -> None:
         assert "already" in await op.run("bookkeeper shell initnewcluster", code=1)
         assert await op.command("shell whatisinstanceid") == instance
         await op.run("bookkeeper bookies list --wait 3")
-        listed = await op.run("bookkeeper shell listbookies -rw")
+        listed = await op.extra("bookkeeper shell listbookies -rw")
         assert all(f"BookieID:{bookie.id}," in listed for bookie in op.cluster.bookies)
-        assert '"writableBookiesCount": 3' in await op.run("bookkeeper shell clusterinfo")
+        assert '"writableBookiesCount": 3' in await op.extra("bookkeeper shell clusterinfo")
         tried = await op.run("bookkeeper shell simpletest -ensemble 3 -writeQuorum 3 -ackQuorum 2 -numEntries 100")
         assert "100 entries written to ledger" in tried
         assert await op.command("shell listledgers") == ""
@@ -35,12 +35,12 @@ async def test_w02_a_cluster_is_formatted_and_removed(operating: Operating) -> N
         await op.write(ensemble_size=1, write_quorum=1, ack_quorum=1)
         before = await op.command("shell whatisinstanceid")
         await op.cluster.terminate(bookie)
-        await op.run("bookkeeper shell metaformat -n", code=1)
+        await op.extra("bookkeeper shell metaformat -n", code=1)
         assert await op.command("shell whatisinstanceid") == before
         await op.run("bookkeeper shell metaformat -n -f")
         assert await op.command("shell listledgers") == ""
         assert "No bookie exists!" in await op.command("shell listbookies -a")
-        now = await op.run("bookkeeper shell whatisinstanceid")
+        now = await op.extra("bookkeeper shell whatisinstanceid")
         assert now != before
         assert "instance" in await op.refuses(bookie)
 
@@ -69,7 +69,7 @@ async def test_w03_a_bookie_is_added(operating: Operating) -> None:
             await op.write()
         added = await op.cluster.add()
         assert str(added.id) in await op.run("bookkeeper bookies list --wait 4")
-        assert f"BookieID:{added.id}," in await op.run("bookkeeper shell listbookies -rw")
+        assert f"BookieID:{added.id}," in await op.extra("bookkeeper shell listbookies -rw")
         assert await op.naming(added.id) == []
         new = await op.write(ensemble_size=4)
         assert await op.naming(added.id) == [new]

@@ -32,7 +32,7 @@ async def test_w06_bookies_are_upgraded_one_after_the_other(operating: Operating
         canary, *others = op.cluster.bookies
         await op.cluster.terminate(canary)
         await op.restart(canary, Mode.READ_ONLY, forceReadOnlyBookie="true")
-        assert f"BookieID:{canary.id}," in await op.run("bookkeeper shell listbookies -ro")
+        assert f"BookieID:{canary.id}," in await op.extra("bookkeeper shell listbookies -ro")
         await op.is_sound("read-only", "too-few-bookies")
         await op.cluster.terminate(canary)
         await op.restart(canary, forceReadOnlyBookie="false")
@@ -124,7 +124,7 @@ async def test_w13_a_bookie_gets_another_address(operating: Operating) -> None:
             file.write_text(file.read_text().replace(f'bookieHost: "{old}"', f'bookieHost: "{new}"'))
         names = {"OLD": old, "NEW": new, "FILE": cookies_of(bookie)[0]}
         renaming = "bookkeeper shell updateBookieInLedger -sb $OLD -db $NEW"
-        assert "issued=3, updated=3" in await op.run(f"{renaming} -dr", **names)
+        assert "issued=3, updated=3" in await op.extra(f"{renaming} -dr", **names)
         assert len(await op.naming(old)) == 3
         assert "issued=3, updated=3" in await op.run(renaming, **names)
         await op.run("bookkeeper shell cookie_create $NEW -cf $FILE", **names)
@@ -150,7 +150,7 @@ async def test_w14_a_disk_fills_up(operating: Operating) -> None:
         kept = await op.write()
         await op.cluster.terminate(bookie)
         await op.restart(bookie, Mode.READ_ONLY, **full)
-        assert f"BookieID:{bookie.id}," in await op.run("bookkeeper shell listbookies -ro")
+        assert f"BookieID:{bookie.id}," in await op.extra("bookkeeper shell listbookies -ro")
         await op.cluster.terminate(bookie)
         await op.restart(bookie, **room)
 
@@ -159,15 +159,15 @@ async def test_w14_a_disk_fills_up(operating: Operating) -> None:
             del op.written[ledger]
         both = """'{"suspendMajor": true, "suspendMinor": true}'"""
         await op.http(f"curl -X PUT -d {both} $HTTP/api/v1/bookie/gc/suspend_compaction", bookie)
-        held = await op.http("curl $HTTP/api/v1/bookie/gc/suspend_compaction", bookie)
+        held = await op.extra_http("curl $HTTP/api/v1/bookie/gc/suspend_compaction", bookie)
         assert held.json == {"isMajorGcSuspended": "true", "isMinorGcSuspended": "true"}
         await collect(op, bookie)
-        (details,) = (await op.http("curl $HTTP/api/v1/bookie/gc_details", bookie)).json
+        (details,) = (await op.extra_http("curl $HTTP/api/v1/bookie/gc_details", bookie)).json
         assert details["majorCompactionCounter"] == 0
         both = """'{"resumeMajor": true, "resumeMinor": true}'"""
         await op.http(f"curl -X PUT -d {both} $HTTP/api/v1/bookie/gc/resume_compaction", bookie)
         await collect(op, bookie)
-        (details,) = (await op.http("curl $HTTP/api/v1/bookie/gc_details", bookie)).json
+        (details,) = (await op.extra_http("curl $HTTP/api/v1/bookie/gc_details", bookie)).json
         assert details["majorCompactionCounter"] == 1
 
         state = await op.http("""curl -X PUT -d '{"readOnly": true}' $HTTP/api/v1/bookie/state/readonly""", bookie)

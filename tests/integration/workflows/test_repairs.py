@@ -20,7 +20,7 @@ async def test_w04_a_bookie_dies(operating: Operating) -> None:
             await op.write()
         gone = await op.busiest()
         await op.lose(gone)
-        await op.run("bookkeeper shell queryautorecoverystatus")
+        await op.extra("bookkeeper shell queryautorecoverystatus")
         await op.forgets(gone.id)
         assert await op.run("bookkeeper shell listunderreplicated -pmr -prw") == "Under replicated ledger count: 0\n"
         assert f"bookies down: {gone.id}" in await op.run("bookkeeper doctor", code=1)
@@ -70,6 +70,6 @@ async def test_w07_no_repair_for_a_while(operating: Operating) -> None:
         assert await op.marked() == []
         assert await op.naming(gone.id) == before != []
         await op.run("bookkeeper shell autorecovery -enable")
-        await op.run("bookkeeper shell listunderreplicated -c")
+        await op.extra("bookkeeper shell listunderreplicated -c")
         await op.forgets(gone.id)
         await op.is_sound("lost-bookies")

@@ -1,4 +1,4 @@
-"""The metadata backup file: one JSON object per line. The format is described in docs/backup.md. No I/O."""
+"""The metadata backup file: one JSON object per line. The format is described in spec metadata §12.9. No I/O."""
 
 from __future__ import annotations
 
