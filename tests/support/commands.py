@@ -1,8 +1,9 @@
 """`bookkeeper` commands as processes that need not load the program each time: `run_command`.
 
 `python -m tests.support.commands` is such a loader. It reads requests, a line of JSON each: `{"words": [...],
-"environ": {...}, "stdin": "...", "together": false}`. For each it forks, and the child is the command. Answers are
-lines, too: `{"code": 0, "out": "...", "err": "..."}`, with all that was written; bytes are as latin-1 says them.
+"environ": {...}, "stdin": "...", "together": false, "cwd": "..."}`. For each it forks, and the child is the command.
+Answers are lines, too: `{"code": 0, "out": "...", "err": "..."}`, with all that was written;
+bytes are as latin-1 says them.
 """
 
 from __future__ import annotations
@@ -38,13 +39,19 @@ class Commands:
         self._idle: list[subprocess.Popen[str]] = []
 
     def run(
-        self, words: Iterable[object], environ: Mapping[str, str], stdin: bytes = b"", *, together: bool = False
+        self,
+        words: Iterable[object],
+        environ: Mapping[str, str],
+        stdin: bytes = b"",
+        *,
+        together: bool = False,
+        cwd: Path = ROOT,
     ) -> Ended:
         """Run a command to its end. `together`: what it writes to stderr goes where the rest goes. Blocks."""
         loader = self._idle.pop() if self._idle else self._start()
         request = {
             "words": [*map(str, words)], "environ": dict(environ), "stdin": stdin.decode("latin-1"),
-            "together": together,
+            "together": together, "cwd": str(cwd),
         }  # fmt: skip
         assert loader.stdin is not None
         assert loader.stdout is not None
@@ -70,10 +77,10 @@ atexit.register(COMMANDS.close)
 
 
 async def run_command(
-    words: Iterable[object], environ: Mapping[str, str], stdin: bytes = b"", *, together: bool = False
+    words: Iterable[object], environ: Mapping[str, str], stdin: bytes = b"", *, together: bool = False, cwd: Path = ROOT
 ) -> Ended:
     """`Commands.run`."""
-    return await asyncio.to_thread(COMMANDS.run, words, environ, stdin, together=together)
+    return await asyncio.to_thread(COMMANDS.run, words, environ, stdin, together=together, cwd=cwd)
 
 
 def _load() -> None:
@@ -99,6 +106,7 @@ def _serve(request: dict[str, Any]) -> dict[str, object]:
             os.close(writing)
             for number, file in enumerate((reading, out.fileno(), (out if request["together"] else err).fileno())):
                 os.dup2(file, number)
+            os.chdir(request["cwd"])
             _be_command(request["words"], request["environ"])
         os.close(reading)
         with contextlib.suppress(BrokenPipeError), open(writing, "wb") as stdin:

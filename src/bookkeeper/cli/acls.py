@@ -123,10 +123,7 @@ def _select(at: NamespaceOptions, filters: list[AclFilter]) -> list[Acl]:
 @app.command()
 @grouped
 def add(given: AclOptions, at: NamespaceOptions) -> None:
-    """Allow a principal each operation on each resource, or deny it with --deny. Creates the namespace if necessary.
-
-    Example: bookkeeper acl add --principal User:billing --operation Read --topic orders --group billing
-    """
+    """Allow a principal each operation on each resource, or deny it with --deny. Creates the namespace if necessary."""
     resources, host = given.resources(PatternType.LITERAL), WILDCARD if given.host is None else given.host
     if not (given.principal and given.operation and resources):
         fail("pass --principal, --operation, and --topic, --group or --cluster", EXIT_USAGE)
@@ -154,10 +151,7 @@ def add(given: AclOptions, at: NamespaceOptions) -> None:
 @app.command("list")
 @grouped
 def list_acls(given: AclOptions, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """List the ACLs that match the options. A topic or group also matches the prefixes and wildcards that cover it.
-
-    Example: bookkeeper acl list --topic orders
-    """
+    """List the ACLs that match the options. A topic or group also matches the prefixes and wildcards that cover it."""
     acls = _select(at, given.filters(PatternType.MATCH, Permission.DENY if given.deny else None))
     if as_json:
         print_json([acl.labels() for acl in acls])
@@ -168,10 +162,7 @@ def list_acls(given: AclOptions, at: NamespaceOptions, as_json: JsonOption = Fal
 @app.command()
 @grouped
 def remove(given: AclOptions, at: NamespaceOptions, force: ForceOption = False) -> None:
-    """Remove the allowing ACLs that match the options, or with --deny the denying ones. Fails if none matches.
-
-    Example: bookkeeper acl remove --principal User:billing --topic orders
-    """
+    """Remove the allowing ACLs that match the options, or with --deny the denying ones. Fails if none matches."""
     if not (given.principal or given.resources(PatternType.LITERAL)):
         fail("pass --principal, --topic, --group or --cluster", EXIT_USAGE)
     target = at.target()

@@ -17,6 +17,7 @@ from typer.main import get_command, get_group
 
 from .. import compiled
 from ..version import __version__
+from .examples import add_examples
 from .java_arguments import translate
 from .options import JsonOption
 from .output import console, print_json, print_line
@@ -42,6 +43,7 @@ class CommandInfo:
             single.command(command)(found)
             loaded = get_command(single)
         loaded.name = command
+        add_examples(command, loaded)
         return loaded
 
 

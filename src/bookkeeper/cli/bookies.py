@@ -30,7 +30,9 @@ RETRY_SECONDS = 0.2
 @grouped
 def list_(
     cluster: ClusterOptions,
-    wait: Annotated[int, typer.Option("--wait", "-w", min=0, help="First wait until N bookies are writable.")] = 0,
+    wait: Annotated[
+        int, typer.Option("--wait", "-w", min=0, metavar="N", help="First wait until N bookies are writable.")
+    ] = 0,
     timeout: Annotated[float, duration_option("--timeout", help="Timeout for --wait, in seconds.")] = 60.0,
     as_json: JsonOption = False,
 ) -> None:

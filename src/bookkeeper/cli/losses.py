@@ -34,7 +34,7 @@ SHOWN_RANGES = 5
 
 LedgersArgument = Annotated[
     list[int] | None,
-    typer.Argument(metavar="[LEDGER...]", help="Check only these ledgers, and read all of their entries."),
+    typer.Argument(metavar="[LEDGER]...", help="Check only these ledgers, and read all of their entries."),
 ]
 
 
@@ -44,7 +44,9 @@ class LossOptions:
     gone: Annotated[
         list[str] | None,
         typer.Option(
-            "--gone", metavar="BOOKIE[:DIRECTORY]", help="A bookie or disk that will never return. Repeatable."
+            "--gone",
+            metavar="BOOKIE[:DIRECTORY]",
+            help="A bookie, or a disk such as bookie2:3181:/disk2, that will never return. Repeatable.",
         ),
     ] = None
     apply: Annotated[bool, typer.Option("--apply", help="Accept the losses. Without it, only print the plan.")] = False
@@ -58,8 +60,6 @@ def losses(
 
     --apply checks each ledger again, fences and closes it, and keeps every surviving entry. It skips a ledger whose
     entries an absent bookie or disk may hold, unless --gone names that. Exits with 1 if such ledgers remain.
-
-    Example: bookkeeper losses --all --gone bookie1:3181 --gone bookie2:3181:/disk2 --apply
     """
     if options.every == bool(ledger_ids) and (options.apply or options.every):
         fail("pass either ledger ids or --all", EXIT_USAGE)

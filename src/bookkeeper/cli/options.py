@@ -34,7 +34,7 @@ NamespaceOption = Annotated[
         "--namespace",
         "-N",
         envvar="BOOKKEEPER_NAMESPACE",
-        help="Namespace path in the cluster's metadata store, or an address: distributedlog://zk1:2181/orders",
+        help="Namespace path in the cluster's metadata store, or an address (distributedlog://zk1:2181/orders).",
     ),
 ]
 DEFAULT_NAMESPACE = "/streams"

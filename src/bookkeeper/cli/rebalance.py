@@ -50,7 +50,11 @@ EXAMPLES = 5
 class GoalOptions:
     drain: Annotated[
         list[str] | None,
-        typer.Option("--drain", metavar="BOOKIE", help="Empty this running bookie instead. Repeatable."),
+        typer.Option(
+            "--drain",
+            metavar="BOOKIE",
+            help="Empty this running bookie instead of balancing. First run `bookkeeper bookies readonly`. Repeatable.",
+        ),
     ] = None
     tolerance: Annotated[
         float,

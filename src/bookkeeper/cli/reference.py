@@ -19,6 +19,7 @@ from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Set
 from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
 from ..spark.option_table import reference_page
 from .app import COMMANDS
+from .examples import EXAMPLES
 
 SHARED_BY = 4
 """An option that this many commands declare identically is described once."""
@@ -28,7 +29,7 @@ COMMANDS_INTRO = """# Commands
 Generated from `bookkeeper COMMAND --help` by `make docs`. Results go to stdout; progress and errors go to stderr.
 Exit codes, unless a command states its own: 0 success, 1 failure, 2 invalid usage or settings, 130 Ctrl-C, 143 SIGTERM.
 [Settings](settings.md) explains how a command finds its cluster. The options that `shell` shares with Java's shell
-also work with one dash (`-force`).
+also work with one dash (`-force`). Examples that name no settings file find a running cluster through `BOOKKEEPER_URI`.
 
 A `TIME` is a number in the unit that the option states, or has its own: `500ms`, `90s`, `5m`, `12h`, `7d`. A `SIZE` is
 a number of bytes, or has a unit: `MB` is decimal, while `m` and `MiB` are binary. A `RATE` is a size per second.
@@ -102,6 +103,7 @@ def _command(path: str, command: Any, shared: set[str]) -> str:
         if not all(map(_is_argument, own)):
             words.append("[OPTIONS]")
         parts += [f"`{' '.join(words)}`", "\n".join(map(_item, own))]
+    parts += [f"{sentence}:\n\n```sh\n{line}\n```" for sentence, line in EXAMPLES.get(path, {}).items()]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 

@@ -42,7 +42,9 @@ group_app = typer.Typer(no_args_is_help=True, help="List Kafka consumer groups, 
 TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
 FactorOption = Annotated[
     int | None,
-    typer.Option(min=1, max=MAX_REPLICAS, help="The number of replicas that Kafka's tools see. No quorum changes."),
+    typer.Option(
+        min=1, max=MAX_REPLICAS, help="Replicas shown to Kafka's tools. The stream policy sets the real number."
+    ),
 ]
 ConfigOption = Annotated[
     list[str] | None,

@@ -49,7 +49,7 @@ def localbookie(
     autorecovery: Annotated[bool, typer.Option("--autorecovery", help="Run autorecovery in every bookie.")] = False,
     spark: Annotated[
         int,
-        typer.Option("--spark", min=0, max=16, help="Also start a Spark master with N workers (needs a JDK 17+)."),
+        typer.Option("--spark", min=0, max=16, metavar="N", help="Also start Spark with N workers (needs a JDK 17+)."),
     ] = 0,
     tls: Annotated[
         bool, typer.Option("--tls", help="Require mutual TLS with generated certificates, and print client settings.")
@@ -60,7 +60,7 @@ def localbookie(
         bool, typer.Option("--broker", help="Also serve /streams to Kafka clients, and print bootstrap.servers.")
     ] = False,
     broker_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Port of --broker, which it implies. Default: 9092 if free.")
+        int | None, typer.Option(min=0, max=65535, help="The broker's port. Implies --broker. Default: 9092 if free.")
     ] = None,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.

@@ -99,7 +99,11 @@ def append(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Append lines, one record each. Waits for the current writer to leave and recovers its segment."""
+    """Append lines, one record each.
+
+    A stream has one writer at a time. The command waits for the current one to leave (see --wait), and completes any
+    segment that it left open.
+    """
     sources = line_sources(files)
     inputs = [_input(source, raw, text, encoding) for source in sources]
     done, encode = _Appended(), keying.encoder(raw)

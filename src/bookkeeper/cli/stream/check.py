@@ -104,7 +104,7 @@ def maintain(
     every: Annotated[
         float | None,
         duration_option(
-            "--every", min=0.1, help="Repeat at this interval in seconds. Of several processes, one is elected."
+            "--every", min=0.1, help="Repeat at this interval in seconds. If several run, one does the work."
         ),
     ] = None,
     orphan_grace: Annotated[

@@ -144,15 +144,15 @@ def _quantity(name: str, text: str) -> float | None:
 def policy(
     at: NamespaceOptions,
     changes: Changes,
-    name: Annotated[str | None, typer.Argument(metavar="[STREAM]", help="Stream name.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="[STREAM]", help="Stream name. Omit it with --default.")] = None,
     default: Annotated[bool, typer.Option("--default", help="Use the namespace's default policy instead.")] = False,
     reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show or change retention, compaction, rolling, batching, replication, placement and codec.
 
-    Setting --max-age or --max-bytes turns automatic retention on unless it is explicit. `stream maintain` applies
-    retention and compaction. Writers read the policy when they open.
+    Setting --max-age or --max-bytes turns automatic retention on, unless --retention is set to explicit.
+    `stream maintain` applies retention and compaction. Writers read the policy when they open.
     """
     if (name is None) != default:
         fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)

@@ -35,7 +35,7 @@ AT_ONCE = 500
 """Maximum records per read and flush."""
 
 FromOption = Annotated[str, typer.Option("--from", help=f"Start at {FORMS}.")]
-CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Stop after N records.")]
+CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, metavar="N", help="Stop after N records.")]
 SubscriberOption = Annotated[
     str | None,
     typer.Option("--subscriber", help="Resume at this subscriber's position and acknowledge the printed records."),
