@@ -7,6 +7,7 @@ this version continues from each of them. Without a release, a second driver of 
 import json
 import os
 import random
+import re
 import sqlite3
 import subprocess
 import sys
@@ -100,6 +101,12 @@ def latest_offset(source, options, start):
     return source("latest_offset", options, start)
 
 
+def as_written_by(release, offset):
+    """Return an offset's text, without the key `c` if the release predates it."""
+    text = json.dumps(offset)
+    return re.sub(r'"c": \d+, ', "", text) if release in BEFORE_SHARED_CHECKS else text
+
+
 class Record(NamedTuple):
     value: str
     txid: int
@@ -129,10 +136,10 @@ class Stream:
         self.append()
         self.back_up()
 
-    def append(self):
+    def append(self, least=1):
         self.writer = self.writer or self.namespace.open_writer("s", policy=WritePolicy(visibility=Visibility.MANUAL))
         for _ in range(self.dice.randint(1, 3)):
-            numbers = [next(self.numbers) for _ in range(self.dice.randint(1, 4))]
+            numbers = [next(self.numbers) for _ in range(self.dice.randint(least, 4))]
             txid = 10 * numbers[0]
             times = {f"{number:05}": txid + self.keyed * self.dice.randrange(100) for number in numbers}
             encoded = [bookkeeper.KeyedRecord(value.encode(), event_ms=ms).encode() for value, ms in times.items()]
@@ -223,7 +230,7 @@ class Query:
 
     def start(self):
         self.offset, self.passed = self.old("initial_offset", self.options), self.stream.records[: self.stream.first]
-        assert self.new("initial_offset", self.options) == self.offset
+        assert as_written_by(self.release, self.new("initial_offset", self.options)) == json.dumps(self.offset)
         self.run_batch()
 
     def expected(self):
@@ -235,8 +242,8 @@ class Query:
         stream, old, new, options, start = self.stream, self.old, self.new, self.options, self.offset
         index, undone = self.expected()
         print("batch from", start, "undone" * undone)
-        if undone and start["s"]["s"]["e"] == 0 and "o" in start["s"]["s"]:
-            self.start()  # a known limit: such an offset does not name its own ledger (spec streams §17.4)
+        if self.release in BEFORE_SHARED_CHECKS and undone and start["s"]["s"]["e"] == 0 and "o" in start["s"]["s"]:
+            self.start()  # these releases neither write nor check such an offset's own ledger (spec streams §17.4)
             return
         loses, index = undone or index < stream.first, max(index, stream.first)
         unread = rows(stream.records[index:])
@@ -248,7 +255,10 @@ class Query:
         assert end != start or not unread, "the query advances"
         if not has_known_defect(self.release, stream, undone):
             ours, end = end, latest_offset(old, options, start)
-            assert json.dumps(end) == json.dumps(ours) or self.release in OTHER_BATCH_SIZES
+            assert json.dumps(end) == as_written_by(self.release, ours) or self.release in OTHER_BATCH_SIZES
+            if self.release not in OTHER_BATCH_SIZES:
+                assert old("batch", options, start, ours) == read
+                assert latest_offset(old, self.strict, ours) != LOSS, "the release continues from our checkpoint"
             read = old("batch", options, start, end)
             assert new("batch", options, start, end) == read == unread[: len(read)]
         self.offset, self.passed = end, stream.records[: index + len(read)]
@@ -293,6 +303,26 @@ def test_random_streams(cluster, old, release, seed, tmp_path):
             stream.change()
             dice.choice(queries).run_batch()
             check_batch_read(stream, old, new, release)
+    finally:
+        stream.close_writer()
+        stream.namespace.close()
+
+
+def test_a_restore_undoes_the_first_entry_in_which_a_query_stopped(cluster, old, tmp_path):
+    new = Source()
+    stream = Stream(cluster, tmp_path, random.Random(0), lambda: (old("restart"), new("restart")))
+    try:
+        query = Query(stream, {"maxRecordsPerTrigger": "1"}, new, new, None)
+        stream.append(least=2)
+        while len(query.passed) <= stream.saved[0]:
+            query.run_batch()
+        assert query.passed[-1].position == (2, 0, 0)
+        rest = old("batch", query.strict, query.offset, latest_offset(old, query.strict, query.offset))
+        assert rest == rows(stream.records[len(query.passed) :])
+        stream.restore()
+        stream.append(least=2)
+        query.run_batch()
+        assert query.passed[-1].position == (2, 0, 0)
     finally:
         stream.close_writer()
         stream.namespace.close()

@@ -75,6 +75,28 @@ async def test_a_position_from_lost_history_is_refused_and_others_stay_valid(ns,
         assert (await read(ns, form(position)))[0] == "".join(new)[index:]
 
 
+async def test_a_restore_is_detected_within_the_first_entry_of_a_segment(ns, bookies):
+    await write(ns, "a")
+    await ns.subscriptions("a").commit("s", (await read(ns))[1])
+    saved = backup(bookies)
+    for _ in range(2):  # the second time, the lost segment is tagged too
+        async with ns.open_writer("a") as writer:
+            await writer.append_batch([b"b", b"c"])
+        async with ns.open_reader("a") as reader:
+            await reader.read()
+            lost = [(await reader.read()).position.next(), reader.position]
+        await ns.subscriptions("a").commit("s", lost[0])
+        lost.append(await ns.subscriptions("a").get("s"))
+        assert lost == [(2, 0, 1)] * 3
+        await restore(bookies, saved)
+        await write(ns, "xy")
+        for position in lost:
+            with pytest.raises(StalePositionError):
+                await read(ns, str(position))
+        assert (await read(ns, await ns.subscriptions("a").get("s")))[0] == "xy"
+        await restore(bookies, saved)
+
+
 async def test_a_reader_that_opens_before_the_new_records_does_not_skip_them(ns, bookies):
     await write(ns, "a")
     saved = backup(bookies)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from ...streams.dlsn import DLSN
+from ...streams.reading.ranges import FirstEntryPosition, legacy_tag, with_own_ledger
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 
@@ -82,17 +83,19 @@ class Offset:
 def _encode(positions: Positions) -> dict[str, dict[str, int]]:
     encoded = {}
     for name, position in sorted(positions.items()):
-        tag = {} if position.tag is None else {"a": position.tag}
+        own = position.tag if isinstance(position, FirstEntryPosition) else None
+        tags = {key: tag for key, tag in (("a", legacy_tag(position)), ("c", own)) if tag is not None}
         slot = {"o": position.slot} if position.slot else {}
-        encoded[name] = {**tag, "e": position.entry, "l": position.segment, **slot}
+        encoded[name] = {**tags, "e": position.entry, "l": position.segment, **slot}
     return encoded
 
 
 def _decode(found: Mapping[str, Mapping[str, Any]]) -> Positions:
-    return {
-        str(name): DLSN(_id(at["l"]), _id(at["e"]), _id(at.get("o", 0))).tagged(_id(at["a"]) if "a" in at else None)
-        for name, at in found.items()
-    }
+    positions = {}
+    for name, at in found.items():
+        tag, own = (_id(at[key]) if key in at else None for key in ("a", "c"))
+        positions[str(name)] = with_own_ledger(DLSN(_id(at["l"]), _id(at["e"]), _id(at.get("o", 0))).tagged(tag), own)
+    return positions
 
 
 def _id(value: object) -> int:

@@ -162,8 +162,8 @@ def _parse_offset(value: Any, kind: str) -> Begin:
     if isinstance(value, int) or (isinstance(value, str) and value.isdecimal()):
         return AtSequenceId(_integer(int(value) if isinstance(value, str) else value))
     tag = None
-    if isinstance(value, dict) and {"l", "e"} <= set(value) <= {"l", "e", "o", "a"}:
-        tag = _integer(value["a"]) if "a" in value else None
+    if isinstance(value, dict) and {"l", "e"} <= set(value) <= {"l", "e", "o", "a", "c"}:
+        tag = next((_integer(value[key]) for key in ("c", "a") if key in value), None)
         value = [value["l"], value["e"], value.get("o", 0)]
     elif isinstance(value, str):
         if value.lower() in (EARLIEST, LATEST):

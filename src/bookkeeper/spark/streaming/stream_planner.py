@@ -14,7 +14,7 @@ from ...streams.dlsn import DLSN
 from ...streams.formats.segment import SegmentMetadata, Survivors
 from ...streams.namespace import Namespace
 from ...streams.reading.history import History
-from ...streams.reading.ranges import SegmentRange, Snapshot
+from ...streams.reading.ranges import SegmentRange, Snapshot, verifiable
 from ...streams.reading.records import Record
 from ...streams.reading.seek import RangePlanner, find_time
 from ...streams.reading.starts import EARLIEST, SequenceId
@@ -203,12 +203,13 @@ class StreamPlanner(Planner):
 
     async def commit(self, reached: Offset) -> None:
         """Store the query's positions under the stream subscriber that the option `sourceId` names, if any. A failure
-        is only logged, because queries resume from Spark's checkpoint."""
+        is only logged, because queries resume from Spark's checkpoint. A position that a restore has undone is refused,
+        or retention could delete the new records before it."""
         if (subscriber := self._options.source_id) is None:
             return
         for name, position in reached.positions.items():
             try:
-                await self._namespace.subscriptions(name).commit(subscriber, DLSN(*position))
+                await self._namespace.subscriptions(name).commit(subscriber, verifiable(position))
             except BookKeeperError as error:
                 log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
 

@@ -2,7 +2,7 @@
 
 `seek.RangePlanner` loads a `Layout`, so that other processes can read its ranges in parallel (spec streams §17.4).
 
-A layout's positions are meant for checkpoints. Each includes the id of the ledger that holds the preceding entry, so
+A layout's positions are meant for checkpoints. Each includes the id of the ledger that holds the preceding record, so
 that a resumed read can detect a recreated stream, even if Java or an earlier release recreated it.
 """
 
@@ -79,6 +79,44 @@ class SegmentRange(NamedTuple):
         return self.last - self.first + 1
 
 
+class FirstEntryPosition(DLSN):
+    """A checkpoint position in a segment's first entry, whose tag is that segment's own ledger id.
+
+    Releases up to 0.2.0 store the previous segment's ledger id there, which misses a restore that replaces only the
+    later segment. They take any other id for data loss, so a checkpoint holds both.
+    """
+
+    ledger_id: int | None = None
+    legacy_tag: int | None = None
+    """The ledger id that those releases expect."""
+
+    @property
+    def tag(self) -> int | None:
+        return self.ledger_id
+
+
+def with_own_ledger(position: DLSN, ledger_id: int | None) -> DLSN:
+    """Add its segment's ledger id, if given, to a position that is tagged as releases up to 0.2.0 expect."""
+    if ledger_id is None:
+        return position
+    exact = FirstEntryPosition(*position)
+    exact.ledger_id, exact.legacy_tag = ledger_id, position.tag
+    return exact
+
+
+def legacy_tag(position: DLSN) -> int | None:
+    """Return the ledger id that releases up to 0.2.0 store in a checkpoint at this position."""
+    return position.legacy_tag if isinstance(position, FirstEntryPosition) else position.tag
+
+
+def verifiable(position: DLSN) -> DLSN:
+    """Return the position that a checkpoint's ledger id can verify. This is the position itself, unless an earlier
+    release stored it within a first entry with the previous segment's ledger id: then it is its segment's start."""
+    if position.entry or position.segment == 1 or position.tag is None or isinstance(position, FirstEntryPosition):
+        return position
+    return position._replace(slot=0)
+
+
 class Layout:
     """A snapshot of a stream for planning reads: each segment's readable entries, and where they are stored."""
 
@@ -101,7 +139,10 @@ class Layout:
         holder = own if entry else previous
         if slot and not (own and holder):  # in the stream's first entry, only its own ledger identifies a position
             holder = own
-        return DLSN(number, entry, slot).tagged(None if holder is None else holder.segment.ledger_id)
+        position = DLSN(number, entry, slot).tagged(None if holder is None else holder.segment.ledger_id)
+        if own and number > 1 and not entry and (slot or (previous is None and own.segment.completed)):
+            return with_own_ledger(position, own.segment.ledger_id)
+        return position
 
     def first_from(self, position: DLSN) -> DLSN:
         """Return the first untruncated position from `position` on. If there is none, return the position at which the
@@ -149,11 +190,8 @@ class Layout:
         return found
 
     def anchored(self, position: DLSN) -> DLSN:
-        """Return the position to use when checking a checkpoint for staleness. A position in a segment's first entry
-        carries the previous segment's ledger id, so it is moved back to the start of its own segment."""
-        if position.entry or position.segment == 1 or self.at(position.segment) is None:
-            return position
-        return position._replace(slot=0)
+        """Return the position to use when checking a checkpoint for staleness."""
+        return position if self.at(position.segment) is None else verifiable(position)
 
     def is_stale(self, position: DLSN) -> bool:
         """Return whether a metadata restore or a re-creation of the stream has made a position invalid."""
@@ -165,7 +203,8 @@ class Layout:
         text, own = position_text(DLSN(*start)), self.at(start.segment)
         if self.is_stale(start):
             # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.
-            read = (each.number for each in self.segments if each.ledger_id <= (start.tag or 0))
+            highest = max(start.tag or 0, legacy_tag(start) or 0)
+            read = (each.number for each in self.segments if each.ledger_id <= highest)
             first = self.first_from(DLSN(max((each for each in read if each < start.segment), default=0) + 1, 0, 0))
             why = f"the metadata was restored, or the stream was deleted and recreated, after the query reached {text}"
             return first, why

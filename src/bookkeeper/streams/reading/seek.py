@@ -34,7 +34,7 @@ from ..retention.offloaded import Offloaded
 from ..segments import segments_from
 from ..tags import check_position, first_unseen, follows_purged_anchor, issued
 from .history import History, StillOpen, visible_end
-from .ranges import Extent, Layout, SegmentRange, Snapshot
+from .ranges import Extent, Layout, SegmentRange, Snapshot, legacy_tag
 from .records import Record, batch_type
 from .segment_list import after, find_txid, first_retained, numbered, retained
 from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
@@ -484,7 +484,7 @@ class RangePlanner:
         try:
             if isinstance(start, SequenceId):
                 start, _ = await resolve(self.history, start, ScanOptions())
-            elif start.tag != self.layout.position(*start).tag:
+            elif start.tag != legacy_tag(self.layout.position(*start)):
                 check_position(await self.history.segments(), start)
         except TruncatedError as error:
             self._on_loss(str(error))
