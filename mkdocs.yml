@@ -55,6 +55,7 @@ validation: # each of these is an error, for `strict`
 nav:
   - README.md
   - docs/tutorial.md
+  - docs/architecture.md
   - Programming:
       - docs/streams.md
       - docs/broker.md
@@ -101,7 +102,6 @@ nav:
       - docs/performance.md
   - Development:
       - CONTRIBUTING.md
-      - docs/architecture.md
       - docs/testing.md
   - Specification:
       - docs/spec/README.md

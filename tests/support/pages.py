@@ -70,5 +70,6 @@ def run_page(text: str, directory: Path, commands: Path | None = None) -> str:
 
 def check_quick_start(directory: Path, commands: Path | None = None) -> None:
     printed = run_page((ROOT / "README.md").read_text(), directory, commands)
-    assert "\nhello\nworld\n" in printed, printed
+    assert "[b'signed up']\n" in printed, printed
+    assert "\nsigned up\nhello\nworld\n" in printed, printed
     assert "0 b'placed'\n1 b'paid'\n" in printed, printed
