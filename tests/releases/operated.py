@@ -36,6 +36,8 @@ TOPICS = {
     "compact": {"cleanup.policy": "compact", "retention.ms": "1"},
     "both": {"cleanup.policy": "compact,delete", "retention.bytes": "1000000"},
 }
+UNCOMPACTED = {"min.compaction.lag.ms": str(CENTURY * 1000)}
+"""Makes a release that compacts keep every record, as 0.2.0 does. `extended.py` records compaction."""
 PARTITIONS = [(topic, index) for topic in TOPICS for index in (0, 1)]
 BATCH = [
     KafkaRecord(b"first", b"key", 1_700_000_000_000, (("trace", b"1"),)),
@@ -76,6 +78,15 @@ async def succeeded(kafka, request, *arguments):
     response = await kafka.retry(lambda: request(*arguments))
     assert response["error_code"] == 0, (arguments, response)
     return response
+
+
+async def fetch_all(kafka, *partition):
+    """Return a partition's records by offset."""
+    end, records, offset = (await succeeded(kafka, kafka.list_offset, *partition))["offset"], {}, 0
+    while offset < end:
+        fetched = await succeeded(kafka, kafka.fetch, *partition, offset)
+        records, offset = records | fetched["records"], fetched["next_offset"]
+    return records
 
 
 async def produce(kafka, number):
@@ -131,7 +142,7 @@ async def write_topics_and_crash(bookies):
     """Each partition gets a completed segment and an open one."""
     async with serving() as (namespace, kafka, _):
         for name, configs in TOPICS.items():
-            await Topics(namespace).create(name, 2, configs)
+            await Topics(namespace).create(name, 2, configs | UNCOMPACTED if hasattr(namespace, "compact") else configs)
         producer = await succeeded(kafka, lambda: kafka.call(None, "InitProducerId", transactional_id=None))
         Path("producer-id").write_text(str(producer["producer_id"]))
         await produce(kafka, 0)

@@ -1,9 +1,8 @@
 """Records a release for the compatibility tests: `python -m tests.releases.record COMMIT [PART...]`.
 
-Runs `surface.py`, `cluster.py` and `operated.py` against the source of that commit and stores the results in
-`tests/data/releases`. The parts are `surface`, `cluster`, and with a cluster for each storage engine, `engines` and
-`operated`; the default is all. Needs git, Java and the `test` extra.
-Never edit the results.
+Runs `surface.py`, `cluster.py`, `operated.py` and `extended.py` against the source of that commit and stores the
+results in `tests/data/releases`. The parts are `surface`, `cluster`, and with a cluster for each storage engine,
+`engines`, `operated` and `extended`; the default is all. Needs git, Java and the `test` extra. Never edit the results.
 """
 
 import os
@@ -56,9 +55,10 @@ def record(commit, parts):
             store_cluster("cluster", "cluster")
         for engine in ENGINES if "engines" in parts else ():
             store_cluster(f"cluster-{engine}", "cluster", engine)
-        for engine in ENGINES if "operated" in parts else ():
-            store_cluster(f"operated-{engine}", "operated", engine)
+        for part in ("operated", "extended"):
+            for engine in ENGINES if part in parts else ():
+                store_cluster(f"{part}-{engine}", part, engine)
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated"])
+    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated", "extended"])

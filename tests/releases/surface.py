@@ -27,12 +27,18 @@ MODULES = (
     "pyspark_bookkeeper",
 )
 
-EXTENSION_POINTS = {
+DOCUMENTED = {
     "bookkeeper.client.placement.policy": "EnsemblePlacementPolicy",
     "bookkeeper.client.placement.resolver": "DNSToSwitchMapping",
+    "bookkeeper.security.providers": "BookieAuthProvider ClientAuthProvider Peer",
+    "bookkeeper.spark.jobs.export": "exported_paths",
+    "bookkeeper.streams.topics.acls": (
+        "Acl AclFilter Acls InvalidAclError Operation PatternType Permission ResourceType"
+    ),
 }
+"""The public names of modules that are otherwise internal."""
 
-CONSTRUCTED = {"Broker", "EmbeddedCluster", "Topics"}
+CONSTRUCTED = {"Acls", "Broker", "EmbeddedCluster", "Topics"}
 """Applications call these classes; other handles come from factory functions."""
 
 PROTOCOLS = {"__aenter__", "__aiter__", "__await__", "__enter__", "__getitem__", "__iter__", "__len__"}
@@ -85,10 +91,10 @@ def members(name, cls):
 
 
 def api():
-    for module_name in filter(exists, (*MODULES, *EXTENSION_POINTS)):
+    for module_name in filter(exists, (*MODULES, *DOCUMENTED)):
         module = importlib.import_module(module_name)
-        if module_name in EXTENSION_POINTS:
-            keys = [EXTENSION_POINTS[module_name]]
+        if module_name in DOCUMENTED:
+            keys = [key for key in DOCUMENTED[module_name].split() if hasattr(module, key)]
         else:
             keys = getattr(module, "__all__", None) or [key for key, value in vars(module).items() if is_ours(value)]
         for key in keys:
@@ -138,6 +144,8 @@ def settings():
     if exists("bookkeeper.broker"):
         fields = importlib.import_module("bookkeeper.broker").BrokerConfiguration.model_fields
         yield from (f"broker {field.alias}" for field in fields.values())
+    if exists(table := "bookkeeper.spark.option_table"):
+        yield from (f"spark {name}" for section in importlib.import_module(table).SECTIONS for name in section.options)
 
 
 def routes():

@@ -135,17 +135,15 @@ async def check_topic_list(namespace):
     stored = await Topics(namespace).stored()
     assert stored["retained"].adopted
     for name, configs in operated.TOPICS.items():
-        assert (stored[name].partitions, stored[name].configs) == (2, configs)
+        assert stored[name].partitions == 2
+        assert stored[name].configs in (configs, configs | operated.UNCOMPACTED)
 
 
 async def check_topics():
-    """The release promised that `compact` removes nothing, so its topics keep overwritten keys and tombstones."""
+    """Overwritten keys and tombstones stay: 0.2.0 promised that, and later recordings have a compaction lag."""
     async with operated.serving() as (namespace, kafka, _):
         await check_topic_list(namespace)
         for partition in operated.PARTITIONS:
-            end, records = (await succeeded(kafka, kafka.list_offset, *partition))["offset"], {}
-            while (offset := max(records, default=-1) + 1) < end:
-                records |= (await succeeded(kafka, kafka.fetch, *partition, offset))["records"]
-            assert records == dict(enumerate(BATCH * 3)), partition
+            assert await operated.fetch_all(kafka, *partition) == dict(enumerate(BATCH * 3)), partition
         for topic, index, offset in (("delete", 0, 3), ("compact", 1, 6)):
             assert (await succeeded(kafka, kafka.committed, "billing", topic, index))["committed_offset"] == offset

@@ -1,0 +1,104 @@
+"""The clusters of `extended.py` open with all their state, and their compaction continues."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import bookkeeper
+import bookkeeper.sync
+from bookkeeper.errors import LedgerRecoveryError
+from bookkeeper.metadata import open_driver
+from bookkeeper.metadata.lost_entries import lost_entries
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.simulation.workloads.broker.client import encode_batch
+from bookkeeper.streams.topics.acls import Acls
+from tests.support.golden import extract
+
+from . import cluster, extended
+from .cluster import ENTRIES
+from .extended import MOVED, PARTLY_LOST
+from .operated import BATCH, command, fetch_all, serving, succeeded
+from .record import RELEASES
+
+CLUSTERS = [
+    pytest.param((release, engine), id=f"{release.name}-{engine}")
+    for release in RELEASES
+    if any(release.glob("extended-*"))
+    for engine in cluster.ENGINES
+]
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(params=CLUSTERS)
+def engine(request, tmp_path, monkeypatch):
+    """The storage engine of the cluster in the working directory."""
+    release, engine = request.param
+    extract(release / f"extended-{engine}.tar.xz", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return engine
+
+
+def test_stored_state_is_read_and_compacted_again(engine):
+    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
+        check_accepted_loss(client)
+        check_stream()
+        asyncio.run(check_topics())
+        asyncio.run(check_dropped_copy())
+
+
+async def test_backup_restores_acls_and_compaction(engine):
+    for path in Path().glob("meta.db*"):
+        path.rename(f"lost-{path}")
+    command("metadata", "restore", "backup", "--uri", cluster.URI)
+    async with bookkeeper.open_namespace(cluster.NAMESPACE) as namespace:
+        assert await Acls(namespace).read() == extended.ACLS
+        assert (await namespace.policy("prices")).compaction == extended.POLICY
+
+
+def check_accepted_loss(client):
+    metadata = client.get_ledger_metadata(PARTLY_LOST)
+    lost = range(metadata.ensemble_at(0).index("gone"), len(ENTRIES), 3)
+    assert list(lost_entries(metadata)) == list(lost)
+    with client.open_ledger(PARTLY_LOST, password=b"s") as reader:
+        for entry_id in set(range(len(ENTRIES))) - set(lost):
+            assert [entry.data for entry in reader.read(entry_id, entry_id)] == [ENTRIES[entry_id]]
+
+
+async def check_dropped_copy():
+    """Reopen the ledger on the bookie that dropped it, as a restore can. Recovery must not close it as empty."""
+    driver = open_driver(cluster.URI, RealRuntime())
+    async with bookkeeper.connect(driver=driver) as client:
+        stored = await client.get_versioned_metadata(MOVED)
+        reopened = replace(stored.value, state=bookkeeper.LedgerState.OPEN, last_entry_id=-1, length=0)
+        await driver.ledgers.write(MOVED, reopened.with_ensemble(0, ["b2"]), stored.version)
+        with pytest.raises(LedgerRecoveryError):
+            await client.recover_ledger(MOVED, password=b"s")
+
+
+def check_stream():
+    def records():
+        with namespace.open_reader("prices", tail=False) as reader:
+            return [(record.sequence_id, record.key, record.value) for record in reader]
+
+    kept = [(3, b"c", b"1"), (4, b"b", None), (5, b"d", b"1")]
+    with cluster.open_namespace() as namespace:
+        for _ in range(2):  # the first run only notes orphans
+            namespace.maintain(orphan_grace=0)
+        assert records() == [(1, b"a", b"2"), *kept]
+        extended.append_segment(namespace, [(b"a", b"3")])
+        namespace.compact("prices", force=True)
+        assert records() == [*kept, (6, b"a", b"3")]
+
+
+async def check_topics():
+    async with serving() as (namespace, kafka, _):
+        assert await Acls(namespace).read() == extended.ACLS
+        assert await fetch_all(kafka, "compressed", 0) == dict(enumerate(extended.COMPRESSED))
+        assert await fetch_all(kafka, "table", 0) == extended.survivors(1)
+        [topic] = (await kafka.call(None, "Metadata", topics=[{"name": "table"}]))["topics"]
+        assert len(topic["partitions"][0]["replica_nodes"]) == 5
+        last = await succeeded(kafka, kafka.produce, "table", 0, encode_batch(BATCH))
+    await extended.wait_for_cleaner(last["base_offset"] // len(BATCH) + 1)
