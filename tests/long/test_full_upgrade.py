@@ -1,0 +1,233 @@
+"""Every process of a 0.2.0 cluster is upgraded in the order of docs/upgrading.md, under Kafka clients and an ingest."""
+
+import asyncio
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing
+
+import confluent_kafka as ck
+import pytest
+
+import bookkeeper
+from bookkeeper.runtime.ports import free_port
+from bookkeeper.streams.topics import Topics, read_brokers
+from tests.broker.kills import COMMAND
+from tests.chaos.process import PATIENCE, Process, until
+from tests.releases.record import extract
+from tests.support.zookeeper import ServerThread
+
+from .kafka_load import Group, Producer, client_settings, read_all, record
+from .process import run
+from .test_upgrade import RELEASES, configure
+
+pytestmark = [pytest.mark.long, pytest.mark.zookeeper, pytest.mark.spark, pytest.mark.timeout(2400)]
+
+BOOKIES, BROKERS = ("b1", "b2", "b3"), ("broker1", "broker2")
+COMPACT = "cleanup.policy=compact", "max.compaction.lag.ms=1000", "min.cleanable.dirty.ratio=0"
+COMPRESSION = {"events": "zstd", "table": "none"}
+"""The topics under load, with the codec of their producer."""
+
+
+def partitions_of(topic):
+    return [(topic, 0), (topic, 1)]
+
+
+class Cluster:
+    """The processes, each of which can run the "old" or the "new" release."""
+
+    def __init__(self, stack, directory, zookeeper):
+        uri, namespace = f"zk+hierarchical://{zookeeper}/ledgers", f"distributedlog://{zookeeper}/streams"
+        self.stack, self.directory, self.uri, self.running = stack, directory, uri, {}
+        new = {"BOOKKEEPER_URI": uri, "BK_zkTimeout": "30000"}  # sessions must outlast the stalls of a busy machine
+        self.environments = {"new": new, "old": new | {"PYTHONPATH": extract(RELEASES["0.2.0"], directory)}}
+        ports = {name: free_port() for name in BROKERS}
+        self.servers = ",".join(f"127.0.0.1:{port}" for port in ports.values())
+        broker = "broker", "-X", "log.retention.check.interval.ms=2000", "-X", "group.initial.rebalance.delay.ms=0"
+        ingest = "spark", "ingest", directory / "input", "lines", "--checkpoint", directory / "checkpoint", "--follow"
+        self.programs = {  # the text that shows readiness, and the arguments
+            "autorecovery": ("runs as", "autorecovery", "--conf", configure(directory / "autorecovery", uri)),
+            "ingest": ("following", *ingest, "--interval", 3, "-N", namespace, "--master", "local[1]"),
+            **{name: (" serves\n", "bookie", "--conf", configure(directory / name, uri)) for name in BOOKIES},
+            **{name: ("bootstrap.", *broker, "--port", port) for name, port in ports.items()},
+        }
+
+    async def command(self, release, *words):
+        return await asyncio.to_thread(run, *COMMAND, *words, **self.environments[release])
+
+    async def create_topic(self, release, name, *configs):
+        await self.command(release, "topic", "create", name, "--partitions=2", *(f"--config={c}" for c in configs))
+
+    async def start(self, name, release):
+        ready, *arguments = self.programs[name]
+        number = len(list(self.directory.glob(f"{name}-*.log")))
+        self.running[name] = process = Process(self.directory / f"{name}-{number}-{release}.log")
+        self.stack.push_async_callback(process.kill)
+        process.spawn(*COMMAND, *arguments, **self.environments[release])
+        await until(lambda: not process.running or ready in process.output(), f"{name} to start")
+        self.check_running()
+
+    async def stop(self, name):
+        process = self.running.pop(name)
+        await process.stop()
+        assert await process.exit_code() == 0, process.output()[-4000:]
+
+    def check_running(self):
+        for process in self.running.values():
+            assert process.running, f"{process.name} has exited:\n{process.output()[-4000:]}"
+
+
+class Load:
+    """Producers, consumer groups and arriving files, each in a thread."""
+
+    def __init__(self, stack, cluster, namespace):
+        self.cluster, self.namespace, self.lines = cluster, namespace, []
+        self.producers = [Producer(cluster.servers, partitions_of(name), codec) for name, codec in COMPRESSION.items()]
+        # A member that stays would overwrite a lost commit unnoticed, so `returning` joins again after every step.
+        self.staying, self.returning = (Group(cluster.servers, name, COMPRESSION) for name in ("staying", "returning"))
+        self.threads = stack.enter_context(ThreadPoolExecutor(8))
+        self.stop_writing, self.stop_reading = threading.Event(), threading.Event()
+        stack.callback(self.stop_writing.set)
+        stack.callback(self.stop_reading.set)
+        writers = self._add_files, *(producer.run for producer in self.producers)
+        self.writers = [self.threads.submit(writer, self.stop_writing) for writer in writers]
+        self.readers = [self.threads.submit(self.staying.run, self.stop_reading.is_set)]
+
+    def _add_files(self, stop):
+        upload, source = self.cluster.directory / "upload", self.cluster.directory / "input"
+        source.mkdir()
+        while not stop.wait(3):
+            lines = [b"line %06d" % (len(self.lines) + number) for number in range(3)]
+            upload.write_bytes(b"\n".join(lines) + b"\n")
+            upload.rename(source / f"{len(self.lines):06}.txt")
+            self.lines += lines
+
+    async def until(self, condition, what):
+        """Wait for a condition, and fail at once if a process or a thread does."""
+
+        def checked():
+            self.cluster.check_running()
+            for thread in (*self.writers, *self.readers):
+                if thread.done():
+                    thread.result()
+            return condition()
+
+        await until(checked, what, interval=0.5)
+
+    def sent(self):
+        return {partition: producer.sent for producer in self.producers for partition in producer.partitions}
+
+    async def consume(self, group, offsets):
+        member = self.threads.submit(group.run, lambda: group.has_committed(offsets) or self.stop_reading.is_set())
+        self.readers.append(member)
+        await self.until(member.done, f"{group.name} to commit {offsets}")
+        member.result()
+
+    async def progress(self, more=1):
+        """Wait until both groups and the ingest are `more` records past everything that has been sent so far."""
+
+        async def ingested():
+            exists = await self.namespace.exists("lines")
+            return exists and await self.namespace.count("lines") >= lines
+
+        offsets, lines = {partition: count + more for partition, count in self.sent().items()}, len(self.lines) + more
+        await self.consume(self.returning, offsets)
+        await self.until(lambda: self.staying.has_committed(offsets), f"staying to commit {offsets}")
+        if "ingest" in self.cluster.running:
+            await self.until(ingested, f"{lines} ingested lines")
+
+    async def balanced(self, *topics):
+        async def all_lead():
+            brokers = set(await read_brokers(self.namespace))
+            leaders = [set((await Topics(self.namespace).get(topic)).leaders) for topic in topics]
+            return leaders == [brokers] * len(topics)
+
+        await self.until(all_lead, f"every broker to lead a partition of {topics}")
+
+    async def finish(self):
+        self.stop_writing.set()
+        await asyncio.gather(*map(asyncio.wrap_future, self.writers))
+        await self.progress(more=0)
+        self.stop_reading.set()
+        await asyncio.gather(*map(asyncio.wrap_future, self.readers))
+
+
+async def upgrade(cluster, load):
+    async def replace(name, while_down=None):
+        await cluster.stop(name)
+        if while_down:
+            await while_down()
+        await cluster.start(name, "new")
+        await load.balanced(*COMPRESSION)
+        await load.progress()
+
+    async def is_repaired():
+        return "count: 0\n" in await cluster.command("new", "shell", "listunderreplicated", "-c")
+
+    await cluster.command("new", "metadata", "backup", cluster.directory / "before")
+    await replace("autorecovery")
+    await replace("broker1")
+    # One more restart makes the old broker serve what the new one has stored, to a group that reads from the start.
+    await replace("broker1", lambda: load.consume(Group(cluster.servers, "late", COMPRESSION), load.sent()))
+    await replace("broker2")
+    await replace("ingest")
+    await cluster.command("new", "shell", "autorecovery", "-disable")
+    for name in BOOKIES:
+        await replace(name, load.progress)
+    await cluster.command("new", "shell", "autorecovery", "-enable")
+    await until(is_repaired, "the copies that the bookies missed", interval=5)
+    await cluster.command("new", "metadata", "backup", cluster.directory / "after")
+
+
+async def compact_a_new_topic(cluster, load):
+    """Each broker's cleaner shrinks a partition twice, and so has completed a round over all its partitions."""
+
+    async def has_shrunk():
+        found = await asyncio.to_thread(read_all, cluster.servers, partitions)
+        return found == {partition: [(b"key", last)] for partition in partitions}
+
+    await cluster.create_topic("new", "fresh", *COMPACT)
+    await load.balanced("fresh")
+    partitions = partitions_of("fresh")
+    producer = ck.Producer(client_settings(cluster.servers) | {"enable.idempotence": True})
+    for last in (b"first round", b"second round"):
+        for topic, index in partitions:
+            for value in (b"superseded", last):
+                producer.produce(topic, value, b"key", index)
+        assert await asyncio.to_thread(producer.flush, PATIENCE) == 0
+        await load.until(has_shrunk, "the new topic to shrink")
+
+
+async def test_upgrade_under_load_keeps_records_and_commits(tmp_path):
+    async with AsyncExitStack() as stack:
+        zookeeper = stack.enter_context(closing(ServerThread(tmp_path / "zookeeper")))
+        cluster = Cluster(stack, tmp_path, zookeeper.server.address)
+        assert (await cluster.command("old", "version")).startswith("bookkeeper 0.2.0")
+        await cluster.command("old", "shell", "initnewcluster")
+        await asyncio.gather(*(cluster.start(name, "old") for name in (*BOOKIES, "autorecovery")))
+        for name in (*BROKERS, "ingest"):
+            await cluster.start(name, "old")
+        await cluster.create_topic("old", "events")
+        await cluster.create_topic("old", "table", *COMPACT)
+        config = bookkeeper.ClientConfiguration(zkTimeout=30_000)
+        client = await stack.enter_async_context(bookkeeper.connect(cluster.uri, config=config))
+        namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client))
+        async with AsyncExitStack() as threads:  # they end before the servers
+            load = Load(threads, cluster, namespace)
+            await load.progress()
+            await upgrade(cluster, load)
+            await compact_a_new_topic(cluster, load)
+            await load.progress()
+            await load.finish()
+        await cluster.stop("ingest")
+
+        expected = {partition: [*map(record, range(count))] for partition, count in load.sent().items()}
+        assert await asyncio.to_thread(read_all, cluster.servers, list(expected)) == expected
+        for name in BROKERS:
+            await cluster.stop(name)
+        for release in ("old", "new"):
+            lines = await cluster.command(release, "stream", "read", "lines")
+            assert sorted(re.findall(rb"(?m)^line .*", lines.encode())) == load.lines
+            values = await cluster.command(release, "stream", "read", "events/0")
+            assert re.findall(rb"(?m)^\d+$", values.encode()) == [value for _, value in expected["events", 0] if value]
+    assert not [log.name for log in tmp_path.glob("*-new.log") if "Traceback" in log.read_text()]
