@@ -83,8 +83,8 @@ async def test_a_restore_is_detected_within_the_first_entry_of_a_segment(ns, boo
         async with ns.open_writer("a") as writer:
             await writer.append_batch([b"b", b"c"])
         async with ns.open_reader("a") as reader:
-            await reader.read()
-            lost = [(await reader.read()).position.next(), reader.position]
+            await reader.read(1)
+            lost = [(await reader.read(1))[0].position.next(), reader.position]
         await ns.subscriptions("a").commit("s", lost[0])
         lost.append(await ns.subscriptions("a").get("s"))
         assert lost == [(2, 0, 1)] * 3
