@@ -247,17 +247,22 @@ class Log:
         await self.refresh()
         if not self.segments or self.segments[-1].completed or offset <= self.end:
             return offset > self.end
-        if self.ledger_segments[-1].number > self.segments[-1].number:
-            return False  # a roll is unfinished, and after a restore its new segment can have records
-        segment, (number, entry) = self.segments[-1], self._last_entry
+        segment, newest = self.segments[-1], self.ledger_segments[-1]
+        if newest.number > segment.number and await self._reaches(newest, newest.sequence_id + 1):
+            return False  # records after an unfinished roll, as a restore leaves them, get their offsets by recovery
+        return not await self._reaches(segment, offset)
+
+    async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
+        """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
+        number, entry = self._last_entry
         ledger, entry = await self._open(segment), entry if number == segment.number else -1
         with suppress(NoSuchEntryError, NoSuchLedgerError):
             while True:
                 last = (await ledger.batch_read_unconfirmed(entry + 1, max_count=MAX_READ_ENTRIES))[-1]
                 if offset <= _offset_after(segment, last):
-                    return False
+                    return True
                 entry = last.entry_id
-        return True
+        return False
 
     # --- reading ---
 

@@ -252,6 +252,7 @@ async def test_an_offset_after_an_unfinished_roll_is_served_after_recovery(k):
     writer = await k.sim.on("native", native.open_writer("t", create=True))
     await k.sim.on("native", append(writer, "a"))
     await k.sim.on("native", roll_without_completing(writer))
+    assert (await k.fetch(2))["error_code"] == Code.OFFSET_OUT_OF_RANGE
     await k.sim.on("native", append(writer, "bc"))
     assert (await k.fetch(2))["error_code"] == Code.NONE
     k.sim.cluster.machine("native").kill()

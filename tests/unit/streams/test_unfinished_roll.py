@@ -11,7 +11,7 @@ from bookkeeper.spark.planning import snapshot_by_id
 from bookkeeper.streams import abandoned
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.seek import RangePlanner
-from bookkeeper.streams.reading.starts import SequenceId
+from bookkeeper.streams.reading.starts import LATEST, SequenceId
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.offsets import stream_offsets
 
@@ -58,6 +58,8 @@ async def test_a_reader_numbers_the_records_of_both(ns, first):
 async def test_the_end_includes_the_second(ns, closed):
     async with two_open_segments(ns, closed):
         assert ((await ns.last("a")).sequence_id, (await stream_offsets(ns, "a")).end) == (4, 5)
+        async with ns.open_reader("a", start=LATEST, tail=False) as reader:
+            assert (reader.position.segment, [each async for each in reader]) == (3, [])
 
 
 async def test_both_are_recovered_once_the_lock_is_free(ns, monkeypatch):

@@ -214,10 +214,11 @@ async def _resolve(
 
 
 async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Return the position after the stream's last visible record. Segments after the first open one are ignored."""
-    segment = next((segment for segment in segments if not segment.completed), None)
-    if segment is None:
+    """Return the position after the stream's last visible record. A roll's new segment counts once it has records."""
+    unfinished = [segment for segment in segments if not segment.completed]
+    if not unfinished:
         return after(segments)
+    segment = (await history.with_sequence_ids(unfinished) or unfinished[:1])[-1]
     try:
         async with await history.store.open(segment) as ledger:
             return DLSN(segment.number, await visible_end(ledger, segment), 0)
