@@ -74,7 +74,7 @@ compile: $(VENV)/.base ### compile the data path with mypyc if its source has ch
 	@$(BIN)/python hatch_build.py
 
 $(VENV)/.ready: $(VENV)/.base
-	@echo "installing test dependencies, including Spark (1 GB)" >&2
+	@echo "installing test dependencies, including Spark (1.3 GB)" >&2
 	$(INSTALL) -e '.[test]'
 	@command -v krb5-config >/dev/null && $(INSTALL) gssapi || \
 	  echo "skipping the Kerberos tests: gssapi needs libkrb5-dev and a C compiler" >&2

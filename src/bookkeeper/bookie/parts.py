@@ -80,7 +80,7 @@ def build(
         config.flushInterval / 1000,
         list(journals),
         storage,
-        on_disks_full=lambda: state.no_space("no ledger directory is writable"),
+        on_disks_full=lambda: state.no_space("a checkpoint could not be completed"),
         on_fatal=failed,
     )
     stats = BookieStats()

@@ -308,7 +308,8 @@ def gone(picture: Picture) -> Finding | None:
         "lost-bookies",
         Severity.WARNING,
         f"bookies down: {_listed(picture.gone)}" + (f"; no ledger needs {_listed(empty)}" if empty else ""),
-        f"restart them; remove a permanently lost bookie with {removal}",
+        "restart them, unless their log says that they wait for a disk; "
+        f"remove a permanently lost bookie with {removal}",
     )
 
 

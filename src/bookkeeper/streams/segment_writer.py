@@ -101,6 +101,9 @@ class SegmentWriter:
 
 def _stream_error(error: BaseException) -> StreamError:
     if isinstance(error, LedgerFencedError):
-        return NotOwnerError(f"another client has taken over the stream: {error}")
+        return NotOwnerError(
+            f"another client has taken over the stream, or a repair has fenced its ledger: {error}; open a new writer, "
+            "which gets the lock if there is no other"
+        )
     code = error.code if isinstance(error, BKError) else BKError.code
     return TransmitError(f"an entry of the stream could not be stored: {error}", code)

@@ -339,7 +339,7 @@ class DiskMonitor:
     def _tell(self, watch: DiskWatch, filled: list[str], almost_full: list[str]) -> None:
         for root in watch.roots:
             if (root in watch.filled) != (root in filled):
-                state = "is full" if root in watch.filled else "has free space again"
+                state = "is full" if root in watch.filled else "has free space"
             elif root in watch.almost_full and root not in almost_full:
                 state = "is almost full"
             else:

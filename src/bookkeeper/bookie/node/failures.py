@@ -76,7 +76,7 @@ async def find_failed(
             await worker.close()  # not after a timeout, because closing waits for the disk
             if reason is not None:
                 if retry and root not in reasons:
-                    log.warning("waiting for the disk of %s: %s", root, reason)
+                    log.warning("waiting for the disk of %s, for up to diskFailureTimeoutSec: %s", root, reason)
                 reasons[root] = reason
                 if not retry:
                     return

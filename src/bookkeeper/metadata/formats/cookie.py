@@ -300,9 +300,10 @@ def decide_start(
     names = ", ".join(directory.path for directory in missing)
     if not allow_expansion:
         raise InvalidCookieError(
-            f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/failures.md, "
-            "such as with `bookkeeper shell remove-disk`. If only the cookie is lost, run `bookkeeper shell "
-            "repair-cookie`. A newly added journal directory needs allowStorageExpansion"
+            f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/failures.md: give "
+            "up a ledger or index disk with `bookkeeper shell remove-disk`, and after the loss of a journal start once "
+            "with dataIntegrityChecking=true and dataIntegrityStampMissingCookies=true. If only the cookie is lost, "
+            "run `bookkeeper shell repair-cookie`"
         )
     known = [name for cookie in _all_cookies(stored, directories) for name in _data_dirs(cookie)]
     lost = [directory.path for directory in missing if directory.path in known]
