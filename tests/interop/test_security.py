@@ -131,8 +131,18 @@ async def test_digest_md5(check, sasl, pki):
 
 @verifies(AREA, "GSSAPI with keytabs, with and without TLS")
 @both_directions
-async def test_gssapi(check, sasl, pki):
+async def test_gssapi(check, sasl, pki, kind, request):
+    """Java's client has a race: if authentication starts before it has stored the channel, it asks the KDC for a ticket
+    for its own host. Only that failure, which never reaches the bookie, is retried."""
+    realm = request.getfixturevalue("kdc")
     good = sasl | {"saslJaasClientSectionName": "Kerberos"}
     bookie = pki.bookie_settings() | good | SASL_BOOKIE | {"saslJaasBookieSectionName": "KerberosBookie"}
     refused = {"does not allow": sasl | {"saslJaasClientSectionName": "KerberosGuest"}}
-    await check(bookie, [good, good | pki.client_settings()], refused)
+    for retries in (2, 1, 0):
+        before = realm.unknown_services()
+        try:
+            await check(bookie, [good, good | pki.client_settings()], refused)
+            break
+        except Refused:
+            if kind == JAVA or not retries or realm.unknown_services() == before:
+                raise

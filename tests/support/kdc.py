@@ -65,6 +65,10 @@ class Kdc:
             f'  useTicketCache=false keyTab="{self.keytab(principal)}" principal="{principal}@{REALM}"; }};\n'
         )
 
+    def unknown_services(self):
+        """Count the ticket requests for services that the KDC does not know."""
+        return (self.directory / "kdc.log").read_text().count("LOOKING_UP_SERVER")
+
     def wait_until_listening(self, process):
         log, deadline = self.directory / "kdc.log", time.monotonic() + 120
         while not (log.exists() and "commencing operation" in log.read_text()):
