@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from ...streams.dlsn import DLSN
-from ...streams.reading.ranges import FirstEntryPosition, legacy_tag, with_own_ledger
+from ...streams.first_entry import FirstEntryPosition, legacy_tag, with_own_ledger
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 

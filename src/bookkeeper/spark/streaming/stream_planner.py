@@ -11,10 +11,11 @@ from itertools import groupby
 
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...streams.dlsn import DLSN
+from ...streams.first_entry import verifiable
 from ...streams.formats.segment import SegmentMetadata, Survivors
 from ...streams.namespace import Namespace
 from ...streams.reading.history import History
-from ...streams.reading.ranges import SegmentRange, Snapshot, verifiable
+from ...streams.reading.ranges import SegmentRange, Snapshot
 from ...streams.reading.records import Record
 from ...streams.reading.seek import RangePlanner, find_time
 from ...streams.reading.starts import EARLIEST, SequenceId

@@ -28,13 +28,14 @@ from ..abandoned import Abandoned
 from ..arguments import epoch_ms
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import CorruptEntryError, TruncatedError
+from ..first_entry import legacy_tag
 from ..formats.records import END_TXID
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..retention.offloaded import Offloaded
 from ..segments import segments_from
 from ..tags import check_position, first_unseen, follows_purged_anchor, issued
 from .history import History, StillOpen, visible_end
-from .ranges import Extent, Layout, SegmentRange, Snapshot, legacy_tag
+from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .records import Record, batch_type
 from .segment_list import after, find_txid, first_retained, numbered, retained
 from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
