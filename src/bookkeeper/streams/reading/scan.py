@@ -166,11 +166,12 @@ class Scan:
         reading = self._history.entries(segment, start, tail=self._options.tail, on_wait=self._on_wait)
         async with aclosing(reading) as entries:
             async for entry, stored in entries:
+                wanted = stored.users(start.slot if entry == start.entry else 0, self._min_txid)
+                if wanted and lacks_number(segment):  # this can fail, so the position moves afterwards
+                    segment = await self._history.numbered(self._segments, segment)
                 self._position = position(segment.number, entry + 1, 0)
                 self._counted = self._position, stored.positions[-1]
-                if wanted := stored.users(start.slot if entry == start.entry else 0, self._min_txid):
-                    if lacks_number(segment):
-                        segment = await self._history.numbered(self._segments, segment)
+                if wanted:
                     whole = kind(segment, entry, wanted)
                     if (batch := whole if until is None else whole.before(until)) is not None:
                         yield batch
