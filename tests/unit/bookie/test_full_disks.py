@@ -5,6 +5,7 @@ import errno
 import itertools
 import os
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -75,6 +76,22 @@ async def writable(bookie):
     await until(lambda: not bookie.state.read_only, "the bookie is writable", pause=0.02)
 
 
+def size_of(directory, pattern):
+    total = 0
+    for path in directory.rglob(pattern):
+        with suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
+
+
+async def delete_old_journals(bookie):
+    """Otherwise the bookie does it in the background, which frees space on a disk that a test has just filled."""
+    for journal in bookie.parts.journals:
+        await journal.roll_if_larger(0, usable=16 * MB)
+        await bookie.parts.checkpointer.flush()
+        await journal.drop_backups()
+
+
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("mount", ["ledgers", ""], ids=["ledger-disk", "shared-disk"])
 @pytest.mark.long
@@ -86,11 +103,13 @@ async def test_a_disk_with_one_mostly_live_log_is_compacted(tmp_path, engine, mo
         while len(written) < 100:
             await writable(bookie)
             written += await write(bookie, range(len(written), 100))
-        await bookie.parts.checkpointer.flush()
+        await delete_old_journals(bookie)
+        assert len([*tmp_path.rglob("*.txn")]) == 1
         runtime.files.fill(tmp_path / mount)
         await bookie.parts.disks.check()
         assert bookie.state.read_only
         kept = delete(bookie, written, 4)
+        await until(lambda: size_of(tmp_path, "current/*.log") < 100 * len(PAYLOAD), "the log has shrunk", pause=0.02)
         await writable(bookie)
         await check(bookie, kept)
     async with running_bookie(tmp_path, runtime, **settings) as bookie:

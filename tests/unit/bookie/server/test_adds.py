@@ -240,7 +240,8 @@ async def test_a_read_only_bookie_takes_high_priority_adds_only(tmp_path: Path) 
         assert await both(client, add(1, 1, flags=Flags.RECOVERY_ADD)) == (Status.EREADONLY, Status.EREADONLY)
         assert await both(client, add(1, 1, flags=Flags.HIGH_PRIORITY)) == (Status.EOK, Status.EOK)
         assert (await client.v2(read(1, 0))).status == Status.EOK
-        bookie.state.high_priority_available = False
+        bookie.parts.disks.add_listener(lambda _: setattr(bookie.state, "high_priority_available", False))
+        await bookie.parts.disks.check()
         assert (await client.v2(add(1, 2, flags=Flags.HIGH_PRIORITY))).status == Status.EREADONLY
         bookie.state.to_writable("test")
         assert await both(client, add(1, 1)) == (Status.EOK, Status.EOK)
