@@ -31,6 +31,8 @@ from .streams import URI, StreamPrograms
 
 OPERATOR = "operator"
 
+BACKUP_SECONDS = 0.5
+
 Records = dict[str, Record]
 
 
@@ -62,6 +64,7 @@ class Restorer:
         for _ in range(30):  # prefer a moment at which a ledger with entries is open
             if all(self._versions[ledger_id][-1].closed for ledger_id in sim.tap.confirmed.keys() & self._versions):
                 await asyncio.sleep(0.1)
+        rolled = await self._await_roll()
         try:
             await sim.on(OPERATOR, self._back_up(backup))
         except BookKeeperError:
@@ -71,6 +74,10 @@ class Restorer:
         await asyncio.sleep(rng.uniform(0.1, 0.3) * seconds)
         if self._nemesis.refilling():  # that would be a second loss of the same replicas
             return
+        if rolled is not None:
+            if sim.metadata.current(rolled) is None:  # the manual asks for a newer backup
+                return
+            sim.world.sometimes("restore: the backup began during a roll")
         sim.world.note(OPERATOR, "restores the metadata")
         self._clients.suspend()
         self._replicas.suspended = self._nemesis.protected = True
@@ -91,6 +98,27 @@ class Restorer:
         """A bookie that the operator did not wait for reports the restore when it returns. Review that report too."""
         if self._overruled:
             await self._sim.on(OPERATOR, self._resume_gc())
+
+    async def _await_roll(self) -> int | None:
+        """In half of the runs, wait for a stream to have two open segments, and return the older one's ledger id.
+
+        That state lasts only milliseconds, so the clients are frozen to let the backup see it.
+        """
+        if self._streams is None or self._sim.world.rng_for("backups during rolls").random() < 0.5:
+            return None
+        checker = self._streams.checker
+        rolled: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+        def check() -> None:
+            for stream in checker.streams.values():
+                if len(stream.segments) > 1 and not stream.segments[-2].completed and not rolled.done():
+                    self._clients.freeze(BACKUP_SECONDS)
+                    rolled.set_result(stream.segments[-2].ledger_id)
+
+        checker.listeners.append(check)
+        await asyncio.wait([rolled], timeout=2)
+        checker.listeners.remove(check)
+        return rolled.result() if rolled.done() else None
 
     async def _await_change(self, ledger_ids: list[int]) -> None:
         """Wait some seconds for one of these ledgers to get another ensemble, which outdates the backup the most."""

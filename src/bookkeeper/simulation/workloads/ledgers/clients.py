@@ -79,6 +79,11 @@ class Clients:
     def resume(self) -> None:
         self._suspended = False
 
+    def freeze(self, seconds: float) -> None:
+        """Pause all clients for at least `seconds`."""
+        for name in self._running:
+            self._cluster.machine(name).stall(seconds)
+
     def stop(self) -> None:
         """Make the simulated clients finish their current operations and start no new ones."""
         self._programs.stopped = True
