@@ -19,7 +19,7 @@ import bookkeeper.spark
 import bookkeeper.sync
 from tests.support.waiting import wait_until
 
-from .support import FULL, LiveCluster
+from .support import LiveCluster
 from .test_streams import Streams
 
 PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("spark.md", "spark-jobs.md")]
@@ -103,7 +103,6 @@ def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
     assert names["current"] == {"Lyon": Decimal("9.50")}
 
 
-@pytest.mark.skipif(not FULL, reason="`make test-spark`: each command starts a JVM")
 @pytest.mark.timeout(1800)
 @pytest.mark.long
 def test_the_commands_of_the_page(orders: Orders) -> None:
