@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..errors import StreamError
+from ..errors import StreamError, StreamStateError
 
 
 class UnsupportedVersionError(StreamError):
@@ -25,6 +25,17 @@ class CorruptEntryError(StreamError):
     def __init__(self, message: str, offset: int) -> None:
         super().__init__(f"{message} (at byte {offset})")
         self.offset = offset
+
+
+class LostSegmentError(StreamStateError):
+    """An open segment has lost its records, so those of the next segment cannot be numbered."""
+
+
+def lost_segment(number: int, ledger_id: int) -> LostSegmentError:
+    return LostSegmentError(
+        f"records are lost: ledger {ledger_id} of the open segment {number} is empty or missing, but a later segment "
+        "has records; restore a newer metadata backup, or save the rest with `bookkeeper stream read --skip-lost`"
+    )
 
 
 class RecordTooLargeError(StreamError):

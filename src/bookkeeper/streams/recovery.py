@@ -13,8 +13,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from ..errors import NoSuchLedgerOnMetadataError, StreamStateError
+from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamStateError
 from .dlsn import DLSN
+from .errors import lost_segment
 from .formats.entry import decode_entry
 from .formats.records import CONTROL
 from .formats.segment import SegmentMetadata
@@ -40,20 +41,32 @@ async def recover_stream(
         if segment.completed and not empty:
             done.append(segment)
             continue
-        completed = segment if segment.completed else await _ended(store, segment, done, wall_ms, drop_missing, on_drop)
+        try:
+            completed = (
+                segment if segment.completed else await _ended(store, segment, done, wall_ms, drop_missing, on_drop)
+            )
+        except BookKeeperError:
+            await _close_ledgers(store, [each for each in found if each.number > segment.number and not each.completed])
+            raise
         if completed is None:
             empty.append(segment)
         elif empty:
-            raise StreamStateError(
-                f"segment {empty[0].number} has no records, or its ledger {empty[0].ledger_id} is gone, but segment "
-                f"{segment.number} after it has records: records are lost"
-            )
+            raise lost_segment(empty[0].number, empty[0].ledger_id)
         else:
             await store.complete(completed)
             done.append(completed)
     for segment in reversed(empty):  # so that there is no gap at any moment
         await store.remove(segment)
     return done
+
+
+async def _close_ledgers(store: SegmentStore, segments: Sequence[SegmentMetadata]) -> None:
+    """Make the last records of segments that cannot be completed visible, so that `skip_lost` can save them all."""
+    for segment in segments:
+        try:
+            await (await store.recover(segment)).close()
+        except BookKeeperError as error:
+            log.warning("the last records of segment %d may stay hidden: %s", segment.number, error)
 
 
 async def _ended(

@@ -1,19 +1,20 @@
 """Two segments are in progress and both have records: the list is out of date, or was restored from such a backup."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from bookkeeper.client.writer import LedgerWriter
-from bookkeeper.errors import BKError
+from bookkeeper.errors import BKError, StreamError
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import snapshot_by_id
 from bookkeeper.streams import abandoned
+from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.scan import Scan
 from bookkeeper.streams.reading.seek import RangePlanner, ScanOptions
-from bookkeeper.streams.reading.starts import LATEST, SequenceId
+from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.offsets import stream_offsets
 
@@ -99,3 +100,79 @@ async def test_a_scan_does_not_pass_an_entry_that_it_could_not_number(ns):
         with pytest.raises(BKError, match="unreadable"):
             await anext(scan.batches())
         assert not scan.reached_until
+
+
+@pytest.fixture(params=["missing", "empty", "unreadable"])
+async def first_is_lost(request, ns, bookies, monkeypatch):
+    """The records `bc` are gone, and the writer died before `e` became visible."""
+    monkeypatch.setattr(abandoned, "GRACE_SECONDS", 0)
+    writer = await ns.open_writer("a", create=True)
+    await append(writer, "a")
+    await writer.roll()
+    await append(writer, "bc")
+    with patch.object(LedgerWriter, "close", autospec=True) as close:
+        await roll_without_completing(writer)
+        await append(writer, "de")
+        await writer.abort()
+    left_open = [call.args[0] for call in close.call_args_list]
+    if request.param == "unreadable":
+        await left_open[0].close()
+    _, ledger_id, newest = (each.ledger_id for each in await (await Stream.load(ns.context, "a")).history.segments())
+    control = max(entry for bookie in bookies.bookies for entry in bookie.ledger(newest).entries)
+    for bookie in bookies.bookies:
+        bookie.ledgers.pop(ledger_id, None)
+        bookie.ledger(newest).entries.pop(control, None)
+    if request.param == "missing":
+        await ns.client.delete_ledger(ledger_id)
+    yield
+    for ledger in left_open:
+        with suppress(BKError):
+            await ledger.close()
+
+
+async def read(ns, **options):
+    async with ns.open_reader("a", tail=False, **options) as reader:
+        return [each.payload async for each in reader]
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+@pytest.mark.parametrize("start", [EARLIEST, DLSN(2, 1, 0), DLSN(3, 0, 0), SequenceId(3)])
+async def test_a_reader_does_not_take_a_lost_first_segment_for_the_end(ns, first_is_lost, start, recovers):
+    for _ in range(2):  # the first reader may have closed the ledger
+        with pytest.raises(StreamError, match=r"ledger 1 of .*segment 2 .*--skip-lost"):
+            await read(ns, start=start, recover_abandoned=recovers)
+
+
+async def test_a_reader_reports_a_last_segment_that_only_the_bookies_lack(ns, bookies):
+    with patch.object(NamedSegments, "complete", AsyncMock()):
+        async with ns.open_writer("a", create=True) as writer:
+            await append(writer, "a")
+    for bookie in bookies.bookies:
+        bookie.ledgers.clear()
+    with pytest.raises(StreamError, match=r"segment 1 .*--skip-lost"):
+        await read(ns)
+
+
+async def test_offsets_and_recovery_report_a_lost_first_segment(ns, first_is_lost):
+    with pytest.raises(StreamError, match="records are lost"):
+        await stream_offsets(ns, "a")
+    with pytest.raises((StreamError, BKError), match="ledger 1"):
+        await ns.recover("a", drop_missing=True)
+
+
+@pytest.mark.parametrize("tail", [True, False])
+async def test_the_second_is_saved_by_skipping_a_lost_first(ns, first_is_lost, tail):
+    for _ in range(2):
+        async with ns.open_reader("a", tail=tail, skip_lost=True) as reader:
+            records = [await anext(aiter(reader)) for _ in range(3)] if tail else [each async for each in reader]
+            assert [(each.payload, each.sequence_id < 0) for each in records] == [
+                (b"a", False),
+                (b"d", True),
+                (b"e", True),
+            ]
+            assert [(each.start, each.sequence_ids) for each in reader.skipped] == [(DLSN(2, 0, 0), None)]
+    assert await read(ns, start=DLSN(3, 0, 0), skip_lost=True) == [b"d", b"e"]
+    await ns.delete("a")
+    async with ns.open_writer("a", create=True) as writer:
+        await append(writer, "ade")
+    assert (await ns.last("a")).sequence_id == 2

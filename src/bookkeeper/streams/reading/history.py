@@ -12,10 +12,11 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from ...client.reader import LedgerReader
-from ...errors import BKError, NoSuchLedgerOnMetadataError, StreamStateError
+from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
 from ...runtime.api import Runtime
 from ..archive import find_txid, read_entries, with_copies
 from ..dlsn import DLSN
+from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
 from ..names.windows import Focus, Window
@@ -124,6 +125,7 @@ class History:
 
         Its writer has thus completed the previous segment. `segments` may be older than that, and so may a restored
         store. Then the previous segment's records are counted in its ledger, where all of them are visible.
+        Raises `LostSegmentError` if that ledger is empty or missing.
         """
         if not lacks_number(segment) or not lacks_number(segment := numbered(segments, segment)):
             return segment
@@ -134,7 +136,19 @@ class History:
         before = next(current.get(each.ledger_id, each) for each in segments if each.number == segment.number - 1)
         if (first := (await self.numbered(segments, before)).sequence_id) < 0:  # an old format, without sequence ids
             return replace(segment, start_sequence_id=0)
-        return replace(segment, start_sequence_id=first + await self.records_before(before, start))
+        try:
+            records = await self.records_before(before, start)
+        except NoSuchLedgerError:
+            await self._check_finished(before)
+            raise
+        if not records and not before.completed:
+            await self._check_finished(before)
+        return replace(segment, start_sequence_id=first + records)
+
+    async def _check_finished(self, segment: SegmentMetadata) -> None:
+        """Raise `LostSegmentError` if a rolled segment without records is still open, so retention is not the cause."""
+        if any(each.ledger_id == segment.ledger_id and not each.completed for each in await self.segments()):
+            raise lost_segment(segment.number, segment.ledger_id)
 
     async def with_sequence_ids(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Return the segments whose first sequence id is known. That omits the segments of old Java writers, and the
@@ -142,7 +156,7 @@ class History:
         found = []
         for listed in segments:
             if lacks_number(segment := numbered(segments, listed)):
-                with suppress(NoSuchLedgerOnMetadataError):  # removed as empty
+                with suppress(NoSuchLedgerOnMetadataError):  # removed as empty, or deleted by retention
                     if await self.records_before(segment, DLSN(segment.number + 1, 0, 0)):
                         segment = await self.numbered(segments, segment)
             if segment.sequence_id >= 0:

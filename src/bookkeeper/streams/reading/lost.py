@@ -52,11 +52,13 @@ class LostRecords:
         )
 
 
-def lost_ledger(segment: SegmentMetadata, start: DLSN, before: int | None) -> LostRecords:
-    """Describe the records lost from `start` to the end of a segment whose ledger does not exist. `before` is the
+def lost_ledger(
+    segment: SegmentMetadata, start: DLSN, before: int | None, reason: str = "the ledger does not exist"
+) -> LostRecords:
+    """Describe the records lost from `start` to the end of a segment whose whole ledger is lost. `before` is the
     number of the segment's records that precede `start`, if known."""
     through = segment.records if segment.completed else None
-    return _lost(segment, start, DLSN(segment.number + 1, 0, 0), before, through, "the ledger does not exist")
+    return _lost(segment, start, DLSN(segment.number + 1, 0, 0), before, through, reason)
 
 
 async def lost_entries(

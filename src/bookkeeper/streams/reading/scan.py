@@ -10,14 +10,16 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
 from ..dlsn import DLSN
-from ..errors import CorruptEntryError, EndOfStreamError
+from ..errors import CorruptEntryError, EndOfStreamError, LostSegmentError
 from ..formats.records import END, END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
+from ..segments import segments_from
 from ..tags import issued
 from .history import History, StillOpen
 from .lost import LostRecords, lost_entries, lost_ledger, salvage
@@ -62,6 +64,8 @@ class Scan:
         """The position after the last entry that was read, and its segment's records up to there."""
         self._follower: asyncio.Future[None] | None = None
         self._checked_writer = False
+        self._uncounted: int | None = None
+        """The number of an open segment in which an unknown number of lost records were skipped."""
 
     @property
     def reached_until(self) -> bool:
@@ -79,13 +83,13 @@ class Scan:
                     self._position = start.position
                     return
                 self._follow_writer(start.segment)
+                at_end = False
                 try:
                     async with aclosing(self._read(start.segment, start.position)) as batches:
                         async for batch in batches:
                             yield batch
                 except StillOpen:
-                    if not await self._revealed():
-                        return
+                    at_end = not await self._revealed()
                 except (BKError, CorruptEntryError) as error:
                     if self._options.skip_lost and await self._history.replacement(start.segment):
                         self._reuses = 0
@@ -94,12 +98,15 @@ class Scan:
                             async for each in rest:
                                 yield each
                     elif (lost := await self._lost(start)) is not None:
-                        self._position = lost.end
-                        yield lost
+                        yield self._skip(lost)
                     elif isinstance(error, NoSuchLedgerError):
-                        await self._ledger_missing(start.segment)
+                        await self._ledger_missing(start.segment, error)
                     else:
                         raise
+                if (lost := await self._lost_whole(start)) is not None:
+                    yield self._skip(lost)
+                elif at_end:
+                    return
                 yield None
         finally:
             if self._follower is not None:
@@ -138,6 +145,43 @@ class Scan:
                 return None
             return None if before == 0 and not segment.completed else lost_ledger(segment, at, before)
 
+    async def _lost_whole(self, start: Start) -> LostRecords | None:
+        """Check an open segment that returned no entry. If the next one has records, this one has lost its own, and is
+        not the end of the stream: raise `LostSegmentError`, or with `skip_lost` return the range to skip."""
+        segment, (counted_at, counted) = start.segment, self._counted
+        was_read, was_skipped = counted >= 0 and counted_at.segment == segment.number, self._uncounted == segment.number
+        if segment.completed or self._segments[-1].number == segment.number or (was_read and not was_skipped):
+            return None
+        if self._options.abandoned is not None:
+            await self._options.abandoned.try_recover()  # even if it fails, it reveals the next segment's last records
+        if was_skipped:
+            return None
+        try:
+            await self._history.with_sequence_ids([*segments_from(self._segments, segment.number)])
+        except LostSegmentError:
+            if not self._options.skip_lost:
+                raise
+            return lost_ledger(segment, start.position, None, "the ledger is empty or does not exist")
+        return None
+
+    def _skip(self, lost: LostRecords) -> LostRecords:
+        self._position = lost.end
+        if lost.sequence_ids is None:
+            self._uncounted = lost.start.segment
+        return lost
+
+    async def _numbered(self, segment: SegmentMetadata) -> SegmentMetadata:
+        """Add an open segment's first sequence id. It stays negative if skipped records leave it unknown."""
+        try:
+            return await self._history.numbered(self._segments, segment)
+        except LostSegmentError:
+            if not self._options.skip_lost:
+                raise
+        except (BKError, CorruptEntryError):
+            if self._uncounted != segment.number - 1:
+                raise
+        return replace(segment, start_sequence_id=segment.sequence_id)
+
     async def _salvage(self, start: Start) -> AsyncGenerator[RecordBatch | LostRecords, None]:
         """Read the rest of a compacted segment, skipping the entries that are lost for good."""
         segment, until = start.segment, self._options.until or start.position.next_segment()
@@ -168,7 +212,7 @@ class Scan:
             async for entry, stored in entries:
                 wanted = stored.users(start.slot if entry == start.entry else 0, self._min_txid)
                 if wanted and lacks_number(segment):  # this can fail, so the position moves afterwards
-                    segment = await self._history.numbered(self._segments, segment)
+                    segment = await self._numbered(segment)
                 self._position = position(segment.number, entry + 1, 0)
                 self._counted = self._position, stored.positions[-1]
                 if wanted:
@@ -186,7 +230,7 @@ class Scan:
             self._position = DLSN(segment.number, 0, 0)
             self._passed.add((segment.ledger_id, segment.completed))
 
-    async def _ledger_missing(self, segment: SegmentMetadata) -> None:
+    async def _ledger_missing(self, segment: SegmentMetadata, error: NoSuchLedgerError) -> None:
         """Handle a segment whose ledger does not exist: let the scan move past it, or raise if records were lost."""
         self._reuses = 0
         segments = await self._history.segments()
@@ -200,7 +244,8 @@ class Scan:
                 self._passed.add((listed.ledger_id, True))
                 if self._position.segment:
                     self._position = DLSN(segment.number + 1, 0, 0)
-        elif untouched and not listed.completed:  # Java removes an empty segment by deleting its ledger first
+        elif untouched and not listed.completed and isinstance(error, NoSuchLedgerOnMetadataError):
+            # Java removes an empty segment by deleting its ledger first
             log.warning("ledger %d of the open segment %d does not exist", listed.ledger_id, listed.number)
             self._position = DLSN(segment.number, 0, 0)
             self._passed.add((listed.ledger_id, False))
