@@ -15,6 +15,8 @@ from bookkeeper.bookie.repair.former_disks import FormerDisk
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.storage import LedgerStorage
+from bookkeeper.streams.reading.history import History
+from bookkeeper.streams.reading.segment_list import numbered
 from bookkeeper.streams.stream import Stream
 
 MUTATIONS = {}
@@ -125,3 +127,11 @@ def failed_journals_stay_closed(monkeypatch):
 @mutation
 def every_ledger_in_limbo_counts_as_lost(monkeypatch):
     monkeypatch.setattr(Refill, "_precautions", property(lambda _: set(), lambda *_: None), raising=False)
+
+
+@mutation
+def restored_rolls_are_not_numbered(monkeypatch):
+    async def from_the_list(self, _segments, segment):
+        return numbered(await self.segments(), segment)
+
+    monkeypatch.setattr(History, "numbered", from_the_list)

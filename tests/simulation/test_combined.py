@@ -71,6 +71,7 @@ NEEDS = {
         {"maintainers", "stream operators"} <= run.programs.keys() and "maintainers" in run.slow_programs
     ),
     "disks_are_substituted_at_once": lambda run: BRIEF_OUTAGE in run.kinds and "ledgerDirectories" in run.settings,
+    "restored_rolls_are_not_numbered": lambda run: run.restores and "stream writers" in run.programs,
     "former_disks_are_ignored": lambda run: LONG_OUTAGE in run.kinds,
     "failed_journals_stay_closed": lambda run: FAIL_JOURNAL in run.kinds,
     "every_ledger_in_limbo_counts_as_lost": lambda run: run.strands and FORMAT in run.kinds,

@@ -21,12 +21,14 @@ from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Topic, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
+from ....streams.segments import start_sequence_id
 from ....types import BookieId
+from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
 from ..simulation import Simulation
-from ..streams.base import PATH
+from ..streams.base import PATH, namespace_of
 from .streams import URI, StreamPrograms
 
 OPERATOR = "operator"
@@ -90,6 +92,8 @@ class Restorer:
             self._clients.resume()
         await sim.on(OPERATOR, self._resume_gc())
         sim.world.note(OPERATOR, "has resumed garbage collection")
+        if rolled is not None:
+            await sim.on(OPERATOR, self._check_numbering())
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
         await asyncio.sleep(3)
@@ -156,6 +160,24 @@ class Restorer:
                 await driver.open()
                 await restore(runtime, driver, URI, backup, contents)
             await driver.close()
+
+    async def _check_numbering(self) -> None:
+        """Check that sequence ids grow across a restored roll. The simulated readers seldom see one before recovery."""
+        assert self._streams is not None
+        for stream in list(self._streams.checker.streams.values()):
+            if sum(not each.completed for each in stream.segments) < 2:
+                continue
+            newest = stream.segments[-1]
+            least = start_sequence_id(stream.segments, stream.segments[-2].number) + 1
+            with suppress(BookKeeperError):
+                async with self._cluster.client(self._cluster.client_runtime(OPERATOR)) as bk:
+                    last = await namespace_of(self._sim, bk).last(stream.name)
+                    if (
+                        last.position.segment == newest.number
+                        and last.sequence_id < least
+                        and newest in stream.segments
+                    ):
+                        raise Violation(f"after a restored roll, {stream.name} ends at sequence id {last.sequence_id}")
 
     def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
         """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
