@@ -83,7 +83,7 @@ async def _ended(
     except NoSuchLedgerOnMetadataError:
         if not drop_missing:
             refuse_missing_ledger(segment)
-        log.warning("dropping segment %d: its ledger %d does not exist", segment.number, segment.ledger_id)
+        log.warning("ledger %d of the open segment %d does not exist", segment.ledger_id, segment.number)
         if on_drop is not None:
             await on_drop()
         return None

@@ -83,8 +83,8 @@ def _missing_ledgers(path: str, names: Sequence[str]) -> Finding:
     return Finding(
         "segment-ledger-missing",
         Severity.DANGER,
-        f"the newest ledger of {counted(len(names), 'stream')} in {path} does not exist: {examples(names)}",
-        "restore its metadata from a backup, or give its records up with "
+        f"an open segment of {counted(len(names), 'stream')} in {path} has no ledger: {examples(names)}",
+        "restore the ledger's metadata from a backup, or give its records up with "
         f"`bookkeeper stream recover --drop-missing STREAM --namespace {shlex.quote(path)}`",
     )
 
