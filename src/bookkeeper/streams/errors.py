@@ -34,8 +34,8 @@ class LostSegmentError(StreamStateError):
 def lost_segment(number: int, ledger_id: int) -> LostSegmentError:
     return LostSegmentError(
         f"records are lost: ledger {ledger_id} of the open segment {number} is empty or missing, but a later segment "
-        "has records; restore a newer metadata backup, or save the rest with `bookkeeper stream read --skip-lost`, "
-        "then delete the stream and create it again"
+        "has records; if this persists with all bookies up, restore a newer metadata backup, or save the rest with "
+        "`bookkeeper stream read --skip-lost`, then delete the stream and create it again"
     )
 
 

@@ -176,3 +176,14 @@ async def test_the_second_is_saved_by_skipping_a_lost_first(ns, first_is_lost, t
     async with ns.open_writer("a", create=True) as writer:
         await append(writer, "ade")
     assert (await ns.last("a")).sequence_id == 2
+
+
+@pytest.mark.parametrize("down", range(3))
+async def test_a_closed_ledger_is_not_lost_while_its_last_copy_is_down(ns, bookies, down):
+    async with two_open_segments(ns) as history:
+        segments = await history.segments()
+        await bookies.bookies[down].stop()
+        for bookie in set(bookies.bookies) - {bookies.bookies[down]}:
+            del bookie.ledgers[segments[1].ledger_id]
+        with pytest.raises(BKError):
+            await history.numbered(segments, segments[2])
