@@ -6,6 +6,7 @@ import errno
 import pytest
 
 from bookkeeper.autorecovery.rebalancing.inventory import read_bookies
+from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.bookie.repair.status import refilling_bookies
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
@@ -82,6 +83,21 @@ def test_all_bookies_take_their_disks_back_again_and_again(settings, roots):
         await recovered(s, writers)
 
     play(scenario, settings=settings)
+
+
+def test_a_bookie_is_writable_within_a_minute_of_any_number_of_journal_errors():
+    async def scenario(s):
+        for _ in range(MAX_RESTARTS + 3):
+            before = s.cluster.bookies["b1"]
+            disks(s)[0].failed["/journal"] = errno.EIO
+            await s.until(lambda before=before: before.state.failed_journals)
+            disks(s)[0].failed.clear()
+            async with asyncio.timeout(60):
+                while s.cluster.bookies["b1"] is before or not s.cluster.is_serving("b1"):
+                    await asyncio.sleep(1)
+            assert not s.cluster.bookies["b1"].state.read_only
+
+    play(scenario, bookies=1, settings=ONE_DISK)
 
 
 def test_a_restart_keeps_the_read_only_mode_that_an_operator_set():

@@ -18,7 +18,11 @@ from .storage.storage import LedgerStorage
 
 MAX_RESTARTS = 10
 RESTART_WINDOW_SECONDS = 3600.0
-"""The window in which a bookie may restart `MAX_RESTARTS` times after disk errors. Beyond that, it exits."""
+"""The window in which a bookie may restart `MAX_RESTARTS` times after disk errors. Beyond that, it exits, unless
+only a journal has failed."""
+
+JOURNAL_PAUSE_SECONDS = 30.0
+"""How long a bookie that has used up its restarts serves reads before it reopens a failed journal."""
 
 
 def ledgers_in(storage: LedgerStorage, directories: Directories, roots: Sequence[str]) -> Selection:
@@ -65,8 +69,10 @@ class DiskFailures:
 
         Only a disk error qualifies, at most `MAX_RESTARTS` times per hour.
         """
-        recent = sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in self._restarts)
-        return self._config.diskFailurePolicy == "continue" and is_disk_error(error) and recent < MAX_RESTARTS
+        return self._config.diskFailurePolicy == "continue" and is_disk_error(error) and not self._restarts_often()
+
+    def _restarts_often(self) -> bool:
+        return sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in self._restarts) >= MAX_RESTARTS
 
     def absorb(self, error: BaseException) -> bool:
         """Switch the bookie to read-only if only journal disks have failed and `diskFailurePolicy` allows it.
@@ -88,9 +94,7 @@ class DiskFailures:
         return True
 
     async def _await_journals(self, error: DirectoryError) -> None:
-        await asyncio.sleep(stalls.CHECK_SECONDS)
-        if len(self._restarts) >= MAX_RESTARTS:  # serving reads is better than exiting
-            await asyncio.sleep(self._restarts[-MAX_RESTARTS] + RESTART_WINDOW_SECONDS - self._runtime.now())
+        await asyncio.sleep(JOURNAL_PAUSE_SECONDS if self._restarts_often() else stalls.CHECK_SECONDS)
         await find_failed(self._runtime, self._directories.journal, None, were_mounted=True, retry=True)
         self._reopen(error)
 
