@@ -1,8 +1,6 @@
-"""The real-process scenarios of spec safety §7.2, and the campaign's ability to detect a missing safeguard."""
+"""The real-process scenarios of spec safety §7.2."""
 
 import os
-import re
-import shutil
 import subprocess
 import sys
 
@@ -91,21 +89,3 @@ def test_maintenance():
 
 def test_restored_metadata():
     survives("reinitialise_metadata", "back_up_and_restore", "restore_old_snapshot")
-
-
-@pytest.mark.parametrize(
-    ("safeguard", "scenario"),
-    [
-        ("fresh-reads", "take_over_during_lag"),
-        ("empty-bookie", "replace_disks_under_idle_writer"),
-        ("cluster-identity", "reinitialise_metadata"),
-        ("directory-identity", "swap_mounts"),
-        ("bookie-identity", "reuse_address"),
-        ("rollback-detection", "roll_back_disks"),
-    ],
-)
-def test_data_is_lost_without_the_safeguard(safeguard, scenario):
-    done = chaos("--revert", safeguard, scenario)
-    assert done.returncode == 1, done.stdout + done.stderr
-    assert "DATA LOSS" in done.stdout
-    shutil.rmtree(re.search(r"logs in (\S+)", done.stdout)[1])

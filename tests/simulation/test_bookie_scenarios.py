@@ -20,8 +20,8 @@ from bookkeeper.errors import (
     LedgerFencedError,
 )
 from bookkeeper.simulation.checkers.history import Violation
+from tests.mutations.registry import mutated
 
-from .mutations import MUTATIONS
 from .scenario import BOOKIES, Scenario, play, power_off, refused
 
 OFTEN = {"flushInterval": 100}
@@ -66,7 +66,7 @@ def test_a1_a2_an_idle_bookie_keeps_its_fence_after_a_checkpoint(end: Callable[.
 
 
 def test_a1_is_detected_if_reintroduced() -> None:
-    with MUTATIONS["attributes are flushed with entries only"].applied(), pytest.raises(Violation, match="forgotten"):
+    with mutated("attributes_are_flushed_with_entries_only"), pytest.raises(Violation, match="forgotten"):
         play(lambda s: fence_of_an_idle_bookie(s, kill, 0), settings=OFTEN)
 
 
@@ -88,7 +88,7 @@ def test_a3_the_fence_of_a_ledger_never_seen_survives(end: Callable[..., Any]) -
 
 
 def test_a3_is_detected_if_reintroduced() -> None:
-    with MUTATIONS["keys are not journaled"].applied(), pytest.raises(Violation, match="forgotten"):
+    with mutated("keys_are_not_journaled"), pytest.raises(Violation, match="forgotten"):
         play(lambda s: fence_of_an_unknown_ledger(s, kill), settings={"flushInterval": 3_600_000})
 
 

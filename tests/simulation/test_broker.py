@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from bookkeeper.broker import appender, coordinator, partition, producers
+from bookkeeper.broker import appender, producers
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.broker.workload import BrokerWorkload
 from bookkeeper.simulation.workloads.options import Options
@@ -26,41 +26,8 @@ def test_a_seed_repeats_its_run():
     assert check_seed(5, OPTIONS).trace_hash == check_seed(5, OPTIONS).trace_hash
 
 
-async def no_state(*_):
-    return producers.ProducerTable(1 << 62)
-
-
 def all_stored(self, marker, records, offset, now_ms, add=producers.ProducerTable.add):
     return add(self, marker, marker.size - marker.skipped, offset, now_ms)
-
-
-def at_once(self, batch, done, append=appender.Appender.append):
-    append(self, batch, lambda outcome: None)
-    done(-1)
-
-
-async def beyond_the_end(self, offset):
-    return True
-
-
-def in_memory_only(self, records, queue=coordinator.Coordinator._queue):
-    return queue(self, [b"\1\0"])
-
-
-MUTATIONS = {
-    "producer state is not loaded": (partition, "load_producers", no_state),
-    "batches are acknowledged when queued": (appender.Appender, "append", at_once),
-    "offsets beyond the end are out of range": (partition.Partition, "is_out_of_range", beyond_the_end),
-    "commits are not stored": (coordinator.Coordinator, "_queue", in_memory_only),
-}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("mutation", MUTATIONS)
-def test_the_workload_detects(mutation, monkeypatch):
-    monkeypatch.setattr(*MUTATIONS[mutation])
-    with pytest.raises(AssertionError):
-        [check_seed(seed, OPTIONS) for seed in range(400)]
 
 
 async def tear_batches(self, send=SegmentWriter.send):

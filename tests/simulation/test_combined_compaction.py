@@ -1,7 +1,6 @@
 """The `combined` workload with compacted streams or a compacted topic in every run."""
 
 import random
-import re
 from itertools import count, islice
 
 import pytest
@@ -10,8 +9,6 @@ from bookkeeper.simulation.runner import run_seed
 from bookkeeper.simulation.workloads.combined.configuration import draw_combined
 from bookkeeper.simulation.workloads.options import Options
 from tests.support.scale import scaled
-
-from .compaction_mutations import MUTATIONS
 
 COMPACTING = Options("combined", compacting=True)
 
@@ -34,15 +31,3 @@ def passes(seed):
 def test_only_obsolete_records_are_removed(program, index):
     """LC-5."""
     passes(next(islice(seeds_with(program), index, None)))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", MUTATIONS)
-def test_random_seeds_detect(name):
-    patch, expected, program = MUTATIONS[name]
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        patch(monkeypatch)
-        reports = (run_seed(seed, COMPACTING) for seed in islice(seeds_with(program), 300))
-        seed = next((report.seed for report in reports if re.search(expected, report.violation or "")), None)
-    assert seed is not None
-    passes(seed)

@@ -19,9 +19,9 @@ from bookkeeper.streams.names.namespaces import NamespaceSettings
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.stream import Stream
+from tests.mutations.registry import mutated
 from tests.support.interleaving import before
 
-from .combined_mutations import MUTATIONS
 from .scenario import play
 
 EXPIRING = RetentionPolicy(RetentionMode.AUTO, max_age=1)
@@ -64,7 +64,7 @@ async def purge(namespace, change, policy=None):
 def test_purge_applies_no_outdated_policy(change, policy):
     work = partial(purge, change=change, policy=policy)
     assert with_streams(work) == 6
-    with MUTATIONS["purge_pins_the_stream_late"]():
+    with mutated("purge_pins_the_stream_late"):
         assert with_streams(work) == 0
 
 

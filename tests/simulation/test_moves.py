@@ -18,9 +18,9 @@ from bookkeeper.metadata.records.store import Topic
 from bookkeeper.metadata.records.underreplication import Lock
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.simulation.checkers.history import Violation
+from tests.mutations.registry import mutated
 from tests.support.interleaving import before
 
-from .combined_mutations import MUTATIONS
 from .healing import bad_copies, close, closed_ledgers, healers, names_in
 from .scenario import play
 from .test_empty_bookie import storage
@@ -123,7 +123,7 @@ def test_a_move_survives_a_fault_of_its_target(move, step, fault):
     [("manual_recovery_takes_no_lock", recover, collect), ("moves_verify_only_the_ends", drain, lose_the_middle)],
 )
 def test_a_careless_move_loses_entries(name, move, fault):
-    with MUTATIONS[name](), pytest.raises((AssertionError, Violation), match=r"incomplete replica|replaces"):
+    with mutated(name), pytest.raises((AssertionError, Violation), match=r"incomplete replica|replaces"):
         run(partial(disturbed, move=move, step=COPIED, fault=fault))
 
 
@@ -277,7 +277,7 @@ def test_a_dropped_copy_does_not_truncate_a_ledger_that_a_restore_reopened(engin
 
 
 def test_a_dropped_copy_without_a_trace_truncates_the_ledger():
-    with MUTATIONS["dropped_copies_leave_no_trace"](), pytest.raises(Violation, match="closed"):
+    with mutated("dropped_copies_leave_no_trace"), pytest.raises(Violation, match="closed"):
         run(recovered_without_the_other_replica, 3)
 
 

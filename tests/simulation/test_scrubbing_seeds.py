@@ -14,7 +14,6 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol.messages import ReadRequest, Status
 from bookkeeper.simulation.checkers.replicas import find_corrupt_replicas
 from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.combined import workload
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.types import BookieId
 from tests.support.scale import scaled
@@ -30,28 +29,6 @@ def test_every_replica_ends_intact(seed: int) -> None:
     """BI-10, RT-16: nothing acknowledged is lost, no wrong payload is served, and all corruption is repaired."""
     report = run_seed(seed, SCRUBBING)
     assert report.violation is None, f"{report.violation}\nreplay with --scrubbing --seed {seed}"
-
-
-@pytest.mark.long
-def test_repairing_from_an_unverified_replica_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mutation stores whatever a bookie returns, which may be the corrupt replica itself."""
-
-    async def mend(self: Repairer, peers: Any, metadata: LedgerMetadata, entry_id: int) -> bool:
-        request = ReadRequest(metadata.ledger_id, entry_id)
-        response = await peers._context.bookies.request(self._context.bookie_id, request)
-        self._context.storage.add_entry(metadata.ledger_id, entry_id, response.entry or b"")
-        return True
-
-    monkeypatch.setattr(Repairer, "_repair_entry", mend)
-    monkeypatch.setattr(workload, "REPAIR_SECONDS", 20.0)
-    assert any(run_seed(seed, SCRUBBING).violation is not None for seed in range(100))
-
-
-@pytest.mark.long
-def test_repairing_nothing_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Repairer, "report", lambda *_: None)
-    monkeypatch.setattr(workload, "REPAIR_SECONDS", 20.0)
-    assert any("replicas are corrupt" in (run_seed(seed, SCRUBBING).violation or "") for seed in range(100))
 
 
 # --- scenarios ------------------------------------------------------------------------------------------------------

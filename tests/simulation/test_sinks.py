@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from bookkeeper.errors import BookKeeperError
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
-from tests.support.planted_sinks import PLANTED
 from tests.support.scale import scaled
 
 
@@ -25,20 +23,3 @@ def test_each_batch_is_published_once_when_the_cluster_fails_too(seed: int) -> N
 def test_no_operation_fails_in_a_calm_run(seed: int) -> None:
     """This holds even if a batch's tasks run for longer than the heartbeat timeout."""
     check_seed(seed, Options("sinks", calm=True))
-
-
-@pytest.mark.long
-@pytest.mark.timeout(7200)
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_mutation_is_detected(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Missing heartbeats only make operations fail, so that mutation needs a calm run."""
-    PLANTED[bug](monkeypatch)
-    calm = bug == "nothing is heard of a run"
-    found = 0
-    for seed in range(1000):
-        try:
-            check_seed(seed, Options("sinks", calm=calm))
-        except (AssertionError, BookKeeperError):
-            found += 1
-            break
-    assert found, f"{bug}: not found"

@@ -1,10 +1,7 @@
-"""Mutations that lose data where two features meet, or need an operator. Use one as `with MUTATIONS[name]():`."""
+"""Mutations that lose data where two features meet, or leave a cluster in need of an operator."""
 
-from contextlib import contextmanager
 from copy import copy
 from types import SimpleNamespace
-
-import pytest
 
 from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.gaps import GapFinder
@@ -15,22 +12,19 @@ from bookkeeper.bookie.repair.former_disks import FormerDisk
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.storage import LedgerStorage
+from bookkeeper.simulation.faults.data_loss import FORMAT
+from bookkeeper.simulation.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.segment_list import numbered
 from bookkeeper.streams.stream import Stream
 
-MUTATIONS = {}
+from .registry import mutation
+from .searches import Seeds
 
 
-def mutation(patch):
-    @contextmanager
-    def applied():
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            patch(monkeypatch)
-            yield
-
-    MUTATIONS[patch.__name__] = applied
-    return patch
+def runs_where(condition):
+    """Search the combined runs that can reach a mutation. Those with brokers or compactors are slow, and skipped."""
+    return Seeds("combined", where=lambda run: condition(run) and {"brokers", "compactors"}.isdisjoint(run.programs))
 
 
 class PlainWrite:
@@ -47,7 +41,7 @@ async def nothing(*_):
     pass
 
 
-@mutation
+@mutation(runs_where(lambda run: "recoverers" in run.programs))
 def manual_recovery_takes_no_lock(monkeypatch):
     """`shell recover` neither locks nor verifies, so the target can drop the unfinished copy as surplus."""
 
@@ -59,7 +53,13 @@ def manual_recovery_takes_no_lock(monkeypatch):
     monkeypatch.setattr(manual.Recovery, "_move_locked", unlocked)
 
 
-@mutation
+@mutation(
+    runs_where(
+        lambda run: (
+            "recoverers" in run.programs and FORMAT in run.kinds and run.fault_count > 4 and run.longest_restart < 1
+        )
+    )
+)
 def moves_verify_only_the_ends(monkeypatch):
     """A move checks the first and last entry once, so it misses what the target lost during the copy."""
 
@@ -77,7 +77,7 @@ def moves_verify_only_the_ends(monkeypatch):
     monkeypatch.setattr(Repair, "mover", unconfirmed)
 
 
-@mutation
+@mutation(runs_where(lambda run: run.restores and "recoverers" in run.programs))
 def dropped_copies_leave_no_trace(monkeypatch):
     """A bookie denies the entries that it dropped, also after a restore has reopened the ledger."""
 
@@ -90,7 +90,11 @@ def dropped_copies_leave_no_trace(monkeypatch):
     monkeypatch.setattr(LedgerStorage, "set_closed_at", lambda *_: None)
 
 
-@mutation
+@mutation(
+    runs_where(
+        lambda run: {"maintainers", "stream operators"} <= run.programs.keys() and "maintainers" in run.slow_programs
+    )
+)
 def purge_pins_the_stream_late(monkeypatch):
     """A retention policy is applied to whichever stream has the name after the bookies' clocks were read."""
     retain = Stream.retain
@@ -106,7 +110,7 @@ def purge_pins_the_stream_late(monkeypatch):
     monkeypatch.setattr(Stream, "retain", by_name)
 
 
-@mutation
+@mutation(runs_where(lambda run: BRIEF_OUTAGE in run.kinds and "ledgerDirectories" in run.settings))
 def disks_are_substituted_at_once(monkeypatch):
     def one_probe(*arguments, were_mounted, retry):
         return failures.find_failed(*arguments, were_mounted=were_mounted)
@@ -114,22 +118,22 @@ def disks_are_substituted_at_once(monkeypatch):
     monkeypatch.setattr(substitutes, "find_failed", one_probe)
 
 
-@mutation
+@mutation(runs_where(lambda run: LONG_OUTAGE in run.kinds))
 def former_disks_are_ignored(monkeypatch):
     monkeypatch.setattr(FormerDisk, "run", nothing)
 
 
-@mutation
+@mutation(runs_where(lambda run: FAIL_JOURNAL in run.kinds))
 def failed_journals_stay_closed(monkeypatch):
     monkeypatch.setattr(DiskFailures, "_await_journals", nothing)
 
 
-@mutation
+@mutation(runs_where(lambda run: run.strands and FORMAT in run.kinds))
 def every_ledger_in_limbo_counts_as_lost(monkeypatch):
     monkeypatch.setattr(Refill, "_precautions", property(lambda _: set(), lambda *_: None), raising=False)
 
 
-@mutation
+@mutation(runs_where(lambda run: run.restores and "stream writers" in run.programs))
 def restored_rolls_are_not_numbered(monkeypatch):
     async def from_the_list(self, _segments, segment):
         return numbered(await self.segments(), segment)

@@ -1,11 +1,8 @@
-"""Planted bugs of streams: rules of publishing and truncation, each switched off for as long as a test lasts.
-
-A story that finds nothing proves nothing. Production code knows no such switch.
-"""
+"""Mutations of publishing, truncation and delivery in streams."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from itertools import takewhile
@@ -14,6 +11,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.metadata.tree import Write
+from bookkeeper.streams import abandoned, named_segments
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.names.lock import LogLock
@@ -25,9 +23,14 @@ from bookkeeper.streams.reading import scan, segment_list
 from bookkeeper.streams.retention import truncation
 from bookkeeper.streams.sender import Sender
 
+from .registry import mutation, returning
+from .searches import Seeds
 
-def _wrong_last_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A segment is completed as if it had a record less."""
+STREAMS, DELIVERY = Seeds("streams", limit=1000), Seeds("delivery")
+
+
+@mutation(STREAMS)
+def published_segments_lack_their_last_record(monkeypatch: pytest.MonkeyPatch) -> None:
     place = publisher.place
 
     def placed(*arguments: Any, **keywords: Any) -> list[SegmentMetadata]:
@@ -48,8 +51,8 @@ def _wrong_last_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publisher, "place", placed)
 
 
-def _marker_in_a_transaction_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The segments are published first, then it is noted that they are."""
+@mutation(STREAMS)
+def the_marker_is_written_after_the_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     closing, publish = Publisher._closing, Publisher._publish
 
     def without(self: Publisher, order: Any, marker: Any, run: Any) -> Any:
@@ -75,8 +78,9 @@ def _is_marker(operation: Any) -> bool:
     return isinstance(operation, Write) and b'"fingerprint"' in operation.data
 
 
-def _lock_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Publishers do not wait for the writer."""
+@mutation(Seeds("streams", calm=True))
+def publishers_ignore_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Safety does not depend on the lock, so only a calm run detects this."""
 
     class Unlocked(LogLock):
         async def acquire(self, timeout: float | None = 30.0) -> None:
@@ -99,8 +103,8 @@ def _lock_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Publisher, "_locked", ignoring)
 
 
-def _deletes_what_is_truncated_in_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ledgers go before all of their records are truncated."""
+@mutation(STREAMS)
+def partly_truncated_segments_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def deletable(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         whole = [segment for segment in segments if segment.completed][:-1]
@@ -109,8 +113,8 @@ def _deletes_what_is_truncated_in_part(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(truncation, "deletable", deletable)
 
 
-def _counts_a_part_before_it_is_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An intent goes on in the marker first, then its segments follow."""
+@mutation(STREAMS)
+def an_intent_advances_before_its_segments_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
     publish_part = Publisher._publish_part
 
     async def early(self: Publisher, intent: Any, drafts: Any, locks: Any) -> bool:
@@ -133,13 +137,13 @@ def _counts_a_part_before_it_is_published(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(Publisher, "_publish_part", early)
 
 
-def _recovers_without_fencing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who takes a stream over reads what is confirmed, and leaves the former writer alone."""
+@mutation(STREAMS)
+def takeovers_do_not_fence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(NamedSegments, "recover", NamedSegments.open)
 
 
-def _reader_skips_to_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind a segment a reader goes on with the newest one."""
+@mutation(STREAMS)
+def readers_skip_to_the_newest_segment(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def newest(segments: Sequence[SegmentMetadata], position: Any, **options: Any) -> Any:
         later = [segment for segment in segments if segment.number > position.segment > 0]
@@ -148,8 +152,8 @@ def _reader_skips_to_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "find_start", newest)
 
 
-def _acknowledges_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Records that were given without waiting count as stored as soon as they have a position."""
+@mutation(STREAMS)
+def pipelined_records_are_acknowledged_when_sent(monkeypatch: pytest.MonkeyPatch) -> None:
 
     send = Sender._send
 
@@ -161,14 +165,16 @@ def _acknowledges_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sender, "_send", at_once)
 
 
-PLANTED: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "wrong last id": _wrong_last_id,
-    "marker in a transaction of its own": _marker_in_a_transaction_of_its_own,
-    "lock ignored": _lock_ignored,
-    "deletes what is truncated in part": _deletes_what_is_truncated_in_part,
-    "counts a part before it is published": _counts_a_part_before_it_is_published,
-    "recovers without fencing": _recovers_without_fencing,
-    "reader skips to the newest": _reader_skips_to_the_newest,
-    "acknowledges at once": _acknowledges_at_once,
-}
-"""What each does says its docstring."""
+@mutation(DELIVERY)
+def positions_have_no_tags(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(named_segments, "needs_tag", lambda previous, ledger_id: False)
+
+
+@mutation(DELIVERY)
+def abandoned_segments_are_not_recovered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandoned.Abandoned, "hidden", returning(None))
+
+
+@mutation(DELIVERY)
+def retention_trusts_one_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(truncation, "with_safe_times", lambda segments, seen, now_ms: segments)

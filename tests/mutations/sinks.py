@@ -1,11 +1,8 @@
-"""Planted bugs of Spark's sink: rules of its protocol, each switched off for as long as a test lasts.
-
-A story that finds nothing proves nothing. Production code knows no such switch.
-"""
+"""Mutations of the exactly-once and at-least-once Spark sinks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -13,6 +10,7 @@ import pytest
 from bookkeeper.metadata.tree import Delete
 from bookkeeper.simulation.workloads.sinks import exactly_once
 from bookkeeper.spark.writing import committing, tasks
+from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing import publisher, staged
@@ -20,10 +18,16 @@ from bookkeeper.streams.publishing.collecting import Collector
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import Decision, Marker, PublishKey
 from bookkeeper.streams.publishing.staging import PART, Run, RunState
+from bookkeeper.streams.writer import StreamWriter
+
+from .registry import mutation
+from .searches import Seeds
+
+SINKS = Seeds("sinks", limit=1000)
 
 
-def _commits_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An epoch that is repeated is published again."""
+@mutation(SINKS)
+def repeated_epochs_are_published_again(monkeypatch: pytest.MonkeyPatch) -> None:
     decide = publisher.decide
 
     def again(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
@@ -34,8 +38,9 @@ def _commits_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "is_published", lambda *_: False)
 
 
-def _abort_deletes_what_it_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes the failure of a commit for one of the publish, and does not look at the run."""
+@mutation(SINKS)
+def abort_deletes_without_checking_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failed commit is assumed not to have published its batch."""
     end_runs = committing.end_runs
 
     async def deleting(namespace: Namespace, messages: Sequence[TaskResult | None], *others: Any) -> None:
@@ -47,8 +52,9 @@ def _abort_deletes_what_it_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exactly_once, "end_runs", deleting)
 
 
-def _fingerprint_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The number alone says which batch it is."""
+@mutation(SINKS)
+def fingerprints_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch is identified by its number alone."""
 
     async def no_difference(*_: Any) -> None:
         return None
@@ -56,14 +62,15 @@ def _fingerprint_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(committing, "difference", no_difference)
 
 
-def _skipped_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What tasks did not write because it is published is not compared with what is."""
-    _fingerprint_ignored(monkeypatch)
+@mutation(SINKS)
+def skipped_batches_count_as_published(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch that the tasks skipped is not compared with the published one."""
+    fingerprints_are_ignored(monkeypatch)
     monkeypatch.setattr(committing, "decide", lambda *_, **__: Decision.DONE)
 
 
-def _sweeps_the_living(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who cleans up does not wait until nothing was heard of a run for long."""
+@mutation(SINKS)
+def live_runs_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def give_up(self: Collector, run: Run, *_: Any) -> bool:
         return await self._sweep(run)
@@ -71,8 +78,8 @@ def _sweeps_the_living(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Collector, "_give_up", give_up)
 
 
-def _deletes_before_it_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run that was silent for a second loses its ledgers first, then it is given up."""
+@mutation(SINKS)
+def ledgers_are_deleted_before_their_run_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def give_up(self: Collector, run: Run, marker: Any, now_ms: int) -> bool:
         if now_ms - run.time < 1000:
@@ -86,8 +93,9 @@ def _deletes_before_it_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Collector, "_give_up", give_up)
 
 
-def _nothing_is_heard_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks do not say that they are alive."""
+@mutation(Seeds("sinks", calm=True))
+def tasks_send_no_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This only makes operations fail, so it needs a calm run."""
 
     async def silent(self: TaskWriter) -> None:
         """Nothing."""
@@ -95,8 +103,8 @@ def _nothing_is_heard_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TaskWriter, "_keep_alive", silent)
 
 
-def _losing_attempts_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What any attempt of a batch has finished is published, whether its message counts or not."""
+@mutation(SINKS)
+def losing_attempts_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
     finish, drafts_of = TaskWriter.finish, committing.drafts_of
     told: dict[str, list[tuple[str, SegmentDraft]]] = {}
 
@@ -119,8 +127,8 @@ def _losing_attempts_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(committing, "drafts_of", every)
 
 
-def _token_after_its_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A ledger is made first, and belongs to a run a moment later."""
+@mutation(SINKS)
+def ledgers_are_created_before_their_token(monkeypatch: pytest.MonkeyPatch) -> None:
     open_segment = staged.Staging.open_segment
 
     async def late(self: staged.Staging, stream: str, policy: Any = None) -> staged.StagedSegment:
@@ -145,8 +153,8 @@ def _token_after_its_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staged.Staging, "open_segment", late)
 
 
-def _taken_without_asking(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A publish does not look whether its run was given up meanwhile."""
+@mutation(SINKS)
+def runs_that_were_given_up_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
     closing = publisher.Publisher._closing
 
     def blind(self: publisher.Publisher, order: Any, marker: Any, run: Run | None) -> Any:
@@ -160,8 +168,8 @@ def _taken_without_asking(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publisher, "open_run", any_run)
 
 
-def _merged_and_its_parts_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was merged stays beside it."""
+@mutation(SINKS)
+def merged_ledgers_are_published_with_their_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     merge_small = committing.merge_small
 
     async def both(namespace: Namespace, run: str, drafts: Any, policy: Any) -> Any:
@@ -171,8 +179,8 @@ def _merged_and_its_parts_are_published(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(committing, "merge_small", both)
 
 
-def _merges_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last partition comes first."""
+@mutation(SINKS)
+def ledgers_are_merged_in_reverse_order(monkeypatch: pytest.MonkeyPatch) -> None:
     merge = staged.Staging.merge
 
     async def backwards(self: staged.Staging, stream: str, drafts: Sequence[SegmentDraft], policy: Any) -> SegmentDraft:
@@ -181,8 +189,8 @@ def _merges_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staged.Staging, "merge", backwards)
 
 
-def _merged_into_nobodys_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is merged belongs to the run only when it is whole."""
+@mutation(SINKS)
+def merged_ledgers_get_their_token_last(monkeypatch: pytest.MonkeyPatch) -> None:
     merge = staged.Staging.merge
 
     class Bare(staged.Staging):
@@ -199,19 +207,27 @@ def _merged_into_nobodys_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staged.Staging, "merge", merged)
 
 
-PLANTED: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "commits twice": _commits_twice,
-    "abort deletes what it is told of": _abort_deletes_what_it_is_told_of,
-    "fingerprint ignored": _fingerprint_ignored,
-    "skipped is done": _skipped_is_done,
-    "sweeps the living": _sweeps_the_living,
-    "deletes before it sweeps": _deletes_before_it_sweeps,
-    "nothing is heard of a run": _nothing_is_heard_of_a_run,
-    "losing attempts are published": _losing_attempts_are_published,
-    "token after its ledger": _token_after_its_ledger,
-    "taken without asking": _taken_without_asking,
-    "merged and its parts are published": _merged_and_its_parts_are_published,
-    "merges backwards": _merges_backwards,
-    "merged into nobody's ledger": _merged_into_nobodys_ledger,
-}
-"""What each does says its docstring."""
+@mutation(Seeds("appends", calm=True))
+def tasks_finish_before_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def soon(self: TaskAppender, stream: str, payloads: list[bytes], txids: None) -> None:
+        writer = self._open.get(stream)
+        if writer is None:
+            writer = self._open[stream] = await self._begin(stream)
+        for payload in payloads:
+            writer.append_nowait(payload)
+
+    async def let_go(self: TaskAppender) -> None:
+        while self._open:
+            await self._open.popitem()[1].abort()
+
+    monkeypatch.setattr(TaskAppender, "_append", soon)
+    monkeypatch.setattr(TaskAppender, "_close_writers", let_go)
+
+
+@mutation(Seeds("appends", calm=True))
+def tasks_wait_for_a_lock_while_holding_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def begin(self: TaskAppender, stream: str) -> StreamWriter:
+        await self._namespace.create(stream, exist_ok=True)
+        return await self._namespace.open_writer(stream, lock_timeout=self._timeout)
+
+    monkeypatch.setattr(TaskAppender, "_begin", begin)

@@ -1,16 +1,8 @@
-"""Mutations: deliberate bugs that show whether the simulation's faults and checkers are strong enough.
-
-Each one patches the code to break one rule of the protocol or the storage. `python -m tests.simulation.mutations`
-searches for a seed that detects it. A mutation may set `Options`, such as the fault kinds without which it has no
-effect.
-"""
+"""Mutations of the ledger protocol and the bookie. Each docstring names the rule that the patch breaks."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -52,10 +44,11 @@ from bookkeeper.protocol.digest import Digest
 from bookkeeper.protocol.messages import Flags, ReadRequest, Status
 from bookkeeper.quorum.coverage import CoverageSet
 from bookkeeper.quorum.window import PendingWindow
-from bookkeeper.simulation.workloads.options import Options
 from tests.support.planted_client import plant
 
-Patch = Callable[[pytest.MonkeyPatch], None]
+from .registry import Stage, mutation
+from .searches import Seeds
+from .storage import DB_CRASHES, SORTED_CRASHES
 
 CRASHES = (
     "kill bookie",
@@ -68,65 +61,38 @@ LOSSES = ("power off bookie", "power off all bookies", "slow disk")
 OUTAGES = ("kill bookie", "cut link both ways", "cut link one way", "isolate bookie", "swizzle links", "pause bookie")
 
 
-@dataclass(frozen=True)
-class Mutation:
-    """One deliberate bug."""
-
-    name: str
-    rule: str
-    """The rule that is broken."""
-    patch: Patch = field(repr=False)
-    options: Options = field(default_factory=Options)
-    """Options that make the bug more likely to have an effect."""
-
-    @contextmanager
-    def applied(self) -> Iterator[None]:
-        """Patch the code for the duration of the block."""
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            self.patch(monkeypatch)
-            yield
-
-
-MUTATIONS: dict[str, Mutation] = {}
-
-
-def mutation(rule: str, **hints: Any) -> Callable[[Patch], Patch]:
-    """Register a patch function as a mutation named after it. `hints` become its `Options`."""
-
-    def enter(patch: Patch) -> Patch:
-        name = patch.__name__.replace("_", " ")
-        MUTATIONS[name] = Mutation(name, rule, patch, Options(**hints))
-        return patch
-
-    return enter
-
-
-def broken_rule(name: str, rule: str, *fields: str, **hints: Any) -> None:
-    """Register a mutation that disables the protocol rules `fields` through `tests.support.planted_client`."""
-
-    def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        plant(monkeypatch, *fields)
-
-    MUTATIONS[name] = Mutation(name, rule, patch, Options(**hints))
-
-
 # --- the writer ---
 
 RECOVERY = {"programs": {"writers": 2, "readers": 2}, "flavours": ("plain",)}
 
-broken_rule("writer closes at the last push", "PI-16: a writer closes its ledger at its LAC", "close_at_lac")
-broken_rule(
-    "acks of replaced bookies count",
-    "PI-14: a replaced bookie's acknowledgements are revoked",
-    "revoke_replaced_acks",
-    faults=OUTAGES,
-)
-broken_rule("ensemble is used before it is stored", "PI-14: metadata first", "store_before_use", faults=OUTAGES)
-broken_rule("appends are acknowledged in any order", "PI-15: strictly by id", "confirm_in_order")
+
+@mutation(Seeds())
+def writer_closes_at_the_last_push(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-16: a writer closes its ledger at its LAC."""
+    plant(monkeypatch, "close_at_lac")
 
 
-@mutation("ACT-5: an append needs Aq acknowledgements")
+@mutation(Seeds(faults=OUTAGES), stage=Stage.MANUAL)
+def acks_of_replaced_bookies_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-14: a replaced bookie's acknowledgements are revoked."""
+    plant(monkeypatch, "revoke_replaced_acks")
+
+
+@mutation(Seeds(faults=OUTAGES), stage=Stage.MANUAL)
+def ensemble_is_used_before_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-14: metadata first."""
+    plant(monkeypatch, "store_before_use")
+
+
+@mutation(Seeds())
+def appends_are_acknowledged_in_any_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-15: strictly by id."""
+    plant(monkeypatch, "confirm_in_order")
+
+
+@mutation(Seeds(), stage=Stage.STANDARD)
 def append_is_done_with_one_ack_less(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-5: an append needs Aq acknowledgements."""
     original = PendingWindow.__init__
 
     def init(self: PendingWindow, distribution: Any, **keywords: Any) -> None:
@@ -136,8 +102,9 @@ def append_is_done_with_one_ack_less(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PendingWindow, "__init__", init)
 
 
-@mutation("PI-9: an entry carries the writer's LAC")
+@mutation(Seeds())
 def entries_carry_the_lac_plus_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-9: an entry carries the writer's LAC."""
     original = client_encoding.add_encoder
 
     def encoder(*arguments: Any, **keywords: Any) -> Any:
@@ -151,8 +118,9 @@ def entries_carry_the_lac_plus_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_appending, "add_encoder", encoder)
 
 
-@mutation("ACT-7: a new fragment begins right after the LAC", faults=OUTAGES)
+@mutation(Seeds(faults=OUTAGES))
 def new_fragment_begins_after_the_last_push(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-7: a new fragment begins right after the LAC."""
     original = client_writer.LedgerWriter._change_ensemble
 
     async def change(self: Any, ask: Any) -> None:
@@ -168,13 +136,16 @@ def new_fragment_begins_after_the_last_push(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(client_writer.LedgerWriter, "_change_ensemble", change)
 
 
-@mutation("ACT-7: pending entries are sent to the new bookies", faults=OUTAGES)
+@mutation(Seeds(faults=OUTAGES), stage=Stage.MANUAL)
 def nothing_is_sent_to_replacements(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-7: pending entries are sent to the new bookies."""
     monkeypatch.setattr(PendingWindow, "resend", lambda self, index: [])
 
 
-@mutation("ACT-8: closing is a compare-and-set", **RECOVERY)
+@mutation(Seeds(**RECOVERY), stage=Stage.MANUAL)
 def writer_closes_without_compare(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-8: closing is a compare-and-set."""
+
     async def close(store: Any, ledger_id: int, current: Any, needs: Any, transform: Any) -> Any:
         return await store.write(ledger_id, transform(current.value), ANY)
 
@@ -187,16 +158,19 @@ def writer_closes_without_compare(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_metadata_changes, "update_ledger", update)
 
 
-@mutation("RI-14: force waits for every bookie", flavours=("deferred",), faults=LOSSES, fault_count=16)
+@mutation(Seeds(flavours=("deferred",), faults=LOSSES, fault_count=16))
 def force_waits_for_no_bookie(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RI-14: force waits for every bookie."""
+
     async def force(self: Any) -> None:
         self._adds.window.synced(self._adds.window.head)
 
     monkeypatch.setattr(client_writable.WritableLedger, "force", force)
 
 
-@mutation("RI-14: the LAC moves with force only", flavours=("deferred",), faults=LOSSES, fault_count=16)
+@mutation(Seeds(flavours=("deferred",), faults=LOSSES, fault_count=16))
 def deferred_entries_move_the_lac(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RI-14: the LAC moves with force only."""
     original = PendingWindow.__init__
 
     def init(self: PendingWindow, distribution: Any, **keywords: Any) -> None:
@@ -207,13 +181,11 @@ def deferred_entries_move_the_lac(monkeypatch: pytest.MonkeyPatch) -> None:
 
 # --- recovery ---
 
-broken_rule("recovery reads do not fence", "ACT-13: every recovery read fences", "fencing_reads", **RECOVERY)
-_without_fence = MUTATIONS["recovery reads do not fence"].patch
 
-
-@mutation("ACT-13: every recovery read fences", **RECOVERY)
+@mutation(Seeds(**RECOVERY), stage=Stage.RARE)
 def recovery_reads_do_not_fence(monkeypatch: pytest.MonkeyPatch) -> None:
-    _without_fence(monkeypatch)
+    """ACT-13: every recovery read fences."""
+    plant(monkeypatch, "fencing_reads")
     original = ConnectionPool.call
 
     def call(self: ConnectionPool, bookie: Any, message: Any, *rest: Any, **named: Any) -> None:
@@ -224,50 +196,51 @@ def recovery_reads_do_not_fence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ConnectionPool, "call", call)
 
 
-broken_rule("the first denial ends recovery", "ACT-14: quorum coverage", "negatives_need_coverage", **RECOVERY)
-broken_rule(
-    "silence counts as denial",
-    "ACT-14: a timeout does not prove that an entry is missing",
-    "unknown_is_not_negative",
-    **RECOVERY,
-)
-broken_rule(
-    "recovery starts below the last fragment",
-    "ACT-12: recovery starts in the last fragment",
-    "lac_floor",
-    faults=OUTAGES,
-    **RECOVERY,
-)
-broken_rule(
-    "recovery reads from its own ensembles",
-    "ACT-13: recovery reads from the original ensembles",
-    "reads_from_frozen_ensembles",
-    faults=OUTAGES,
-    **RECOVERY,
-)
-broken_rule(
-    "recovery closes before its writes are back",
-    "ACT-17: recovery waits for every write-back",
-    "close_after_write_backs",
-    **RECOVERY,
-)
-broken_rule(
-    "recovery closes when a write fails",
-    "ACT-18: a failed write-back fails the recovery",
-    "failed_write_back_fails",
-    faults=OUTAGES,
-    **RECOVERY,
-)
-broken_rule(
-    "written-back entries carry the recoverer's LAC",
-    "PI-17: they carry the one that fencing found",
-    "write_back_fenced_lac",
-    programs={"writers": 2, "readers": 2, "followers": 2, "browsers": 2},
-)
+@mutation(Seeds(**RECOVERY), stage=Stage.MANUAL)
+def the_first_denial_ends_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-14: quorum coverage."""
+    plant(monkeypatch, "negatives_need_coverage")
 
 
-@mutation("ACT-10: IN_RECOVERY comes before fencing", faults=OUTAGES, fault_count=16, **RECOVERY)
+@mutation(Seeds(**RECOVERY), stage=Stage.MANUAL)
+def silence_counts_as_denial(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-14: a timeout does not prove that an entry is missing."""
+    plant(monkeypatch, "unknown_is_not_negative")
+
+
+@mutation(Seeds(faults=OUTAGES, **RECOVERY), stage=Stage.RARE)
+def recovery_starts_below_the_last_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-12: recovery starts in the last fragment."""
+    plant(monkeypatch, "lac_floor")
+
+
+@mutation(Seeds(faults=OUTAGES, **RECOVERY), stage=Stage.MANUAL)
+def recovery_reads_from_its_own_ensembles(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-13: recovery reads from the original ensembles."""
+    plant(monkeypatch, "reads_from_frozen_ensembles")
+
+
+@mutation(Seeds(**RECOVERY), stage=Stage.MANUAL)
+def recovery_closes_before_its_writes_are_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-17: recovery waits for every write-back."""
+    plant(monkeypatch, "close_after_write_backs")
+
+
+@mutation(Seeds(faults=OUTAGES, **RECOVERY), stage=Stage.RARE)
+def recovery_closes_when_a_write_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-18: a failed write-back fails the recovery."""
+    plant(monkeypatch, "failed_write_back_fails")
+
+
+@mutation(Seeds(programs={"writers": 2, "readers": 2, "followers": 2, "browsers": 2}), stage=Stage.MANUAL)
+def written_back_entries_carry_the_recoverers_lac(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PI-17: they carry the one that fencing found."""
+    plant(monkeypatch, "write_back_fenced_lac")
+
+
+@mutation(Seeds(faults=OUTAGES, fault_count=16, **RECOVERY), stage=Stage.MANUAL)
 def recovery_skips_the_in_recovery_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-10: IN_RECOVERY comes before fencing."""
     original = client_recovery.update_ledger
 
     async def update(store: Any, ledger_id: int, current: Any, needs: Any, transform: Any) -> Any:
@@ -278,8 +251,9 @@ def recovery_skips_the_in_recovery_state(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(client_recovery, "update_ledger", update)
 
 
-@mutation("ACT-17: the close of recovery is a compare-and-set", **RECOVERY)
+@mutation(Seeds(**RECOVERY))
 def recovery_closes_without_compare(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-17: the close of recovery is a compare-and-set."""
     original = client_recovery.update_ledger
 
     async def update(store: Any, ledger_id: int, current: Any, needs: Any, transform: Any) -> Any:
@@ -290,8 +264,9 @@ def recovery_closes_without_compare(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_recovery, "update_ledger", update)
 
 
-@mutation("LV-4: recovery adds are marked as such", **RECOVERY)
+@mutation(Seeds(**RECOVERY), stage=Stage.MANUAL)
 def recovery_adds_are_not_marked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LV-4: recovery adds are marked as such."""
     original = client_encoding.add_encoder
 
     def encoder(*arguments: Any, recovery: bool = False, **keywords: Any) -> Any:
@@ -303,16 +278,17 @@ def recovery_adds_are_not_marked(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- readers ---
 
 
-# MU-30
-@mutation("RI-5, RI-7: a reader's LAC is what some entry said")
+@mutation(Seeds(), stage=Stage.MANUAL)
 def reader_takes_the_last_entry_for_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RI-5, RI-7: a reader's LAC is what some entry said (MU-30)."""
     original = LedgerReader._raise_lac
     monkeypatch.setattr(LedgerReader, "_raise_lac", lambda self, lac, length: original(self, lac + 1, length))
 
 
-# MU-31
-@mutation("RI-6: the LAC of a handle never falls")
+@mutation(Seeds())
 def reader_lac_falls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RI-6: the LAC of a handle never falls (MU-31)."""
+
     def heard(self: LedgerReader, lac: int, length: int) -> None:
         if not self.closed:
             self._lac = lac
@@ -320,9 +296,9 @@ def reader_lac_falls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LedgerReader, "_raise_lac", heard)
 
 
-# MU-29
-@mutation("RI-12: digests are checked", faults=("flip a bit", "power off bookie", "kill bookie"), fault_count=16)
+@mutation(Seeds(faults=("flip a bit", "power off bookie", "kill bookie"), fault_count=16))
 def damaged_entries_are_given_to_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """RI-12: digests are checked (MU-29)."""
     for kind in Digest.__subclasses__():
         monkeypatch.setattr(kind, "sum", lambda self, data: self._field.unpack(bytes(self._field.size))[0])
         monkeypatch.setattr(
@@ -330,13 +306,16 @@ def damaged_entries_are_given_to_readers(monkeypatch: pytest.MonkeyPatch) -> Non
         )
 
 
-@mutation("a LAC read covers the ensemble", programs={"writers": 2, "browsers": 3})
+@mutation(Seeds(programs={"writers": 2, "browsers": 3}), stage=Stage.RARE)
 def lac_reads_do_not_need_coverage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A LAC read covers the ensemble."""
     monkeypatch.setattr(CoverageSet, "covered", property(lambda self: True))
 
 
-@mutation("a closed client leaves nothing behind")
+@mutation(Seeds())
 def connections_stay_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closed client leaves nothing behind."""
+
     async def close(self: ConnectionPool) -> None:
         """Leave the connections open."""
 
@@ -346,8 +325,9 @@ def connections_stay_open(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- fencing on a bookie ---
 
 
-@mutation("ACT-4: a fenced ledger takes no normal adds", **RECOVERY)
+@mutation(Seeds(**RECOVERY))
 def fenced_ledgers_take_adds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-4: a fenced ledger takes no normal adds."""
     original = bookie_adds.AddPath._admit
 
     def admit(self: Any, caller: Any, batch: Any) -> Any:
@@ -357,18 +337,19 @@ def fenced_ledgers_take_adds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bookie_adds.AddPath, "_admit", admit)
 
 
-# MU-20
-@mutation("BI-2: a fence is journaled", faults=CRASHES, **RECOVERY)
+@mutation(Seeds(faults=CRASHES, **RECOVERY))
 def fences_are_not_journaled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-2: a fence is journaled (MU-20)."""
+
     def append(self: Journals, handle: BookieLedger, record: bytes, done: Callable[[], None]) -> None:
         self.of(handle.ledger_id).force(done)
 
     monkeypatch.setattr(Journals, "append", append)
 
 
-# MU-21, JH-2
-@mutation("BI-2: a fence is acknowledged once it is durable", faults=CRASHES, **RECOVERY)
+@mutation(Seeds(faults=CRASHES, **RECOVERY), stage=Stage.MANUAL)
 def fences_are_acknowledged_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-2: a fence is acknowledged once it is durable (MU-21, JH-2)."""
     original = Fences.fence
 
     def fence(self: Fences, ledger_id: int, key: bytes, durable: Callable[[], None]) -> None:
@@ -378,8 +359,9 @@ def fences_are_acknowledged_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(Fences, "fence", fence)
 
 
-@mutation("ACT-11: a ledger never seen is fenced too", **RECOVERY)
+@mutation(Seeds(**RECOVERY))
 def unknown_ledgers_are_not_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACT-11: a ledger never seen is fenced too."""
     original = Fences.fence
 
     def fence(self: Fences, ledger_id: int, key: bytes, durable: Callable[[], None]) -> None:
@@ -391,14 +373,16 @@ def unknown_ledgers_are_not_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Fences, "fence", fence)
 
 
-@mutation("BI-3: the key goes before the first record of a ledger (defect A3)", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES))
 def keys_are_not_journaled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-3: the key goes before the first record of a ledger (A3)."""
     monkeypatch.setattr("bookkeeper.bookie.journal.journals.key_record_if_due", lambda handle: [])
     monkeypatch.setattr(bookie_adds, "key_record_if_due", lambda handle: [])
 
 
-@mutation("a fence survives the eviction of its handle", settings={"ledgerHandleCacheSize": 1}, **RECOVERY)
+@mutation(Seeds(settings={"ledgerHandleCacheSize": 1}, **RECOVERY), stage=Stage.MANUAL)
 def dropped_handles_forget_the_fence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fence survives the eviction of its handle."""
     original = LedgerTable._add
 
     def add(self: LedgerTable, ledger_id: int, *, lac_known: bool) -> BookieLedger:
@@ -412,16 +396,16 @@ def dropped_handles_forget_the_fence(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- the journal ---
 
 
-# MU-17
-@mutation("BI-1: an add is acknowledged after the sync", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES), stage=Stage.STANDARD)
 def journal_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-1: an add is acknowledged after the sync (MU-17)."""
     monkeypatch.setattr(JournalFile, "sync", lambda self, end: end)
     monkeypatch.setattr(JournalFile, "begin_sync", lambda self, background, done: False)
 
 
-# MU-17
-@mutation("BI-1: an add is acknowledged after the sync", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES), stage=Stage.MANUAL)
 def adds_are_acknowledged_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-1: an add is acknowledged after the sync (MU-17)."""
     original = bookie_journal.Journal.append
 
     def append(self: Any, pieces: Any, size: int, count: int, done: Any, *, ack_before_sync: bool = False) -> None:
@@ -430,9 +414,9 @@ def adds_are_acknowledged_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(bookie_journal.Journal, "append", append)
 
 
-# MU-36
-@mutation("BI-17: a failed sync stops the bookie", faults=("fail next sync", *CRASHES))
+@mutation(Seeds(faults=("fail next sync", *CRASHES)), stage=Stage.MANUAL)
 def failed_syncs_are_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-17: a failed sync stops the bookie (MU-36)."""
     original = JournalFile.sync
 
     def sync(self: JournalFile, end: int) -> int:
@@ -446,14 +430,9 @@ def failed_syncs_are_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JournalFile, "begin_sync", lambda self, background, done: False)
 
 
-# MU-36
-@mutation(
-    "BI-17: a failed sync stops the bookie",
-    calm=False,
-    faults=("fail next sync", "power off all bookies"),
-    fault_count=10,
-)
+@mutation(Seeds(calm=False, faults=("fail next sync", "power off all bookies"), fault_count=10), stage=Stage.MANUAL)
 def failed_background_syncs_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-17: a failed sync stops the bookie (MU-36)."""
     original = JournalFile.begin_sync
 
     def begin_sync(self: JournalFile, background: Any, done: Any) -> bool:
@@ -462,9 +441,9 @@ def failed_background_syncs_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(JournalFile, "begin_sync", begin_sync)
 
 
-# MU-22
-@mutation("BI-4: a torn record never becomes an entry", faults=("power off bookie", "power off all bookies"))
+@mutation(Seeds(faults=("power off bookie", "power off all bookies")), stage=Stage.RARE)
 def seals_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-4: a torn record never becomes an entry (MU-22)."""
     monkeypatch.setattr(journal_scan, "google_crc32c", _AnyCrc)
 
 
@@ -486,8 +465,9 @@ class _AnyCrc:
         return _Anything()
 
 
-@mutation("BI-8: replay goes to the end", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES))
 def replay_stops_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-8: replay goes to the end."""
     original = RecordApplier.apply
 
     def apply(self: RecordApplier, record: Any) -> Any:
@@ -496,8 +476,9 @@ def replay_stops_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RecordApplier, "apply", apply)
 
 
-@mutation("BI-8: replay begins at the mark", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES), stage=Stage.MANUAL)
 def replay_skips_the_first_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-8: replay begins at the mark."""
     original = bookie_journal.replay
 
     async def replay(files: Any, lane: Any, directory: str, mark: LogMark, *rest: Any, **keywords: Any) -> None:
@@ -508,8 +489,10 @@ def replay_skips_the_first_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bookie_journal, "replay", replay)
 
 
-@mutation("BI-6, BI-11: the mark moves after the flush", faults=CRASHES)
+@mutation(Seeds(faults=CRASHES), stage=Stage.MANUAL)
 def mark_is_taken_after_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-6, BI-11: the mark moves after the flush."""
+
     async def checkpoint(self: Checkpointer, compact: bool) -> None:
         async with self._one_at_a_time:
             await self._storage.flush()
@@ -519,9 +502,10 @@ def mark_is_taken_after_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Checkpointer, "_checkpoint", checkpoint)
 
 
-# MU-18
-@mutation("BI-11: the mark is written after the flush", faults=CRASHES)
+@mutation(DB_CRASHES, SORTED_CRASHES, Seeds(faults=CRASHES))
 def mark_is_written_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-11: the mark is written after the flush (MU-18)."""
+
     async def checkpoint(self: Checkpointer, compact: bool) -> None:
         async with self._one_at_a_time:
             for journal in self._journals:
@@ -531,9 +515,9 @@ def mark_is_written_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Checkpointer, "_checkpoint", checkpoint)
 
 
-# MU-19
-@mutation("BI-7: the marked journal is kept", faults=CRASHES, settings={"journalMaxBackups": 0})
+@mutation(Seeds(faults=CRASHES, settings={"journalMaxBackups": 0}))
 def journals_are_deleted_one_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-7: the marked journal is kept (MU-19)."""
     original = Retention._trim
     monkeypatch.setattr(Retention, "_trim", lambda self, marked, backups: original(self, marked + 1, backups))
 
@@ -541,15 +525,15 @@ def journals_are_deleted_one_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- the storage ---
 
 
-# A7
-@mutation("BI-11: the entry log is synced before the index", faults=("power off bookie", "power off all bookies"))
+@mutation(Seeds(faults=("power off bookie", "power off all bookies")), DB_CRASHES, SORTED_CRASHES)
 def entry_logs_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-11: the entry log is synced before the index (A7)."""
     monkeypatch.setattr(EntryLogWriter, "sync", lambda self: self._write())
 
 
-# MU-18
-@mutation("BI-11: the index is synced before the mark", faults=("power off bookie", "power off all bookies"), engine=DB)
+@mutation(Seeds(faults=("power off bookie", "power off all bookies"), engine=DB))
 def locations_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-11: the index is synced before the mark (MU-18)."""
     original = LocationIndex.write
 
     def write(self: LocationIndex, deleted: Any, located: Any, give_way: Any) -> None:
@@ -561,9 +545,9 @@ def locations_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocationIndex, "write", write)
 
 
-# MU-23, JH-3
-@mutation("BI-6: attributes are flushed also when there was no entry (defects A1, A2)", faults=CRASHES, **RECOVERY)
+@mutation(Seeds(faults=CRASHES, **RECOVERY))
 def attributes_are_flushed_with_entries_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-6: attributes are flushed also when there was no entry (A1, A2, MU-23, JH-3)."""
     original = partition.Partition._write_out
 
     async def write_out(self: Any, cache: Any) -> None:
@@ -574,9 +558,9 @@ def attributes_are_flushed_with_entries_only(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(partition.Partition, "_write_out", write_out)
 
 
-# MU-24, JH-4
-@mutation("BI-12: a failed flush is remembered", faults=("disk full", *CRASHES), settings={"flushInterval": 300})
+@mutation(Seeds(faults=("disk full", *CRASHES), settings={"flushInterval": 300}), stage=Stage.MANUAL)
 def failed_flushes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-12: a failed flush is remembered (MU-24, JH-4)."""
     original = partition.Partition._write_out
 
     async def write_out(self: Any, cache: Any) -> None:
@@ -601,14 +585,15 @@ DELETING = {
 }
 
 
-@mutation("BI-13: live entries are moved before their log is deleted", **DELETING)
+@mutation(Seeds(**DELETING))
 def compaction_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-13: live entries are moved before their log is deleted."""
     monkeypatch.setattr(LogMover, "_alive", lambda self, part: part.select([]))
 
 
-# MU-25
-@mutation("BI-13: the new location is durable before the old log is deleted", faults=CRASHES, engine=DB, **DELETING)
+@mutation(Seeds(faults=CRASHES, engine=DB, **DELETING), stage=Stage.MANUAL)
 def compaction_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-13: the new location is durable before the old log is deleted (MU-25)."""
     flush = LocationIndex.write
 
     def write(self: LocationIndex, deleted: Any, located: Any, give_way: Any) -> None:
@@ -619,8 +604,10 @@ def compaction_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocationIndex, "sync", lambda self: None)  # neither after a move, nor before a log goes
 
 
-@mutation("BI-14: a ledger is deleted when it is surely gone", **DELETING)
+@mutation(Seeds(**DELETING))
 def unreadable_metadata_means_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-14: a ledger is deleted when it is surely gone."""
+
     async def not_listed(self: LedgerCollector) -> list[int]:
         return [ledger_id for ledger_id in self._local() if ledger_id % 2]
 
@@ -631,9 +618,9 @@ def unreadable_metadata_means_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LedgerCollector, "_is_deleted", is_gone)
 
 
-# MU-28
-@mutation("BI-16: an error is not absence", faults=("read errors", "flip a bit", "kill bookie"), fault_count=16)
+@mutation(Seeds(faults=("read errors", "flip a bit", "kill bookie"), fault_count=16), stage=Stage.MANUAL)
 def disk_errors_are_reported_as_missing_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BI-16: an error is not absence (MU-28)."""
     table = ((OSError, Status.ENOENTRY), *((k, Status.ENOENTRY if s is Status.EIO else s) for k, s in status.READ))
     monkeypatch.setattr(reads, "READ", table)
 
@@ -641,23 +628,19 @@ def disk_errors_are_reported_as_missing_entries(monkeypatch: pytest.MonkeyPatch)
 # --- liveness ---
 
 
-# MU-34
-@mutation("LV-6: a bookie registers again when its session is lost", faults=("expire session", "cut off from store"))
+@mutation(Seeds(faults=("expire session", "cut off from store")))
 def lost_sessions_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LV-6: a bookie registers again when its session is lost (MU-34)."""
     monkeypatch.setattr(BookieState, "_registration_lost", lambda self: setattr(self, "registered", False))
 
 
-@mutation("LV-6: a bookie that had no space takes writes again", faults=("disk full",), fault_count=16)
+@mutation(Seeds(faults=("disk full",), fault_count=16), stage=Stage.MANUAL)
 def read_only_mode_never_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LV-6: a bookie that had no space takes writes again."""
     monkeypatch.setattr(BookieState, "to_writable", lambda self, reason, *, manual=False: None)
 
 
-@mutation("LV-2: a missing response times out", faults=OUTAGES, fault_count=16)
+@mutation(Seeds(faults=OUTAGES, fault_count=16), stage=Stage.MANUAL)
 def timeouts_are_not_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LV-2: a missing response times out."""
     monkeypatch.setattr(AddRoute, "overdue", lambda self, tick, moving_since, timeout: False)
-
-
-if __name__ == "__main__":
-    from .mutation_search import main
-
-    sys.exit(main())

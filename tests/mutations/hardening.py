@@ -1,14 +1,10 @@
-"""Mutations that reintroduce past defects, which only runs with `--hardening` or `--impatient` can detect.
-
-Importing this module adds them to `mutations.MUTATIONS`. As a command it searches for seeds for all mutations.
-"""
+"""Mutations that only runs with `--hardening` or `--impatient` can detect. Each docstring names the broken rule."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import struct
-import sys
 from typing import Any
 
 import pytest
@@ -39,8 +35,8 @@ from bookkeeper.runtime.waiting.wait_queue import OneByOne
 from bookkeeper.simulation.workloads.ledgers.configuration import CANCELLING
 from bookkeeper.simulation.world.keyvalue import KeyValueState
 
-from .mutation_search import main
-from .mutations import mutation
+from .registry import Stage, mutation
+from .searches import Seeds
 
 PROGRAMS = {"writers": 2, "followers": 2, "browsers": 1, "readers": 1}
 BURSTS = {"hardening": True, "calm": True, "flavours": ("plain",), "programs": {"writers": 3}, "fault_count": 12}
@@ -54,14 +50,16 @@ RESTARTS = ("kill bookie", "isolate bookie", "stop bookie cleanly", "expire sess
 
 
 @mutation(
-    "a reserved ledger has one writer",
-    hardening=True,
-    calm=False,
-    faults=("store loses requests", "store loses answers"),
-    fault_count=8,
-    programs={"claimers": 6},
+    Seeds(
+        hardening=True,
+        calm=False,
+        faults=("store loses requests", "store loses answers"),
+        fault_count=8,
+        programs={"claimers": 6},
+    )
 )
 def claims_leave_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reserved ledger has one writer."""
     original = client_module.replace  # type: ignore[attr-defined]
 
     def replace(value: Any, **changes: Any) -> Any:
@@ -70,8 +68,10 @@ def claims_leave_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "replace", replace)
 
 
-@mutation("a client's own pause does not count towards timeouts", **BURSTS)
+@mutation(Seeds(**BURSTS), stage=Stage.RARE)
 def late_ticks_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client's own pause does not count towards timeouts."""
+
     def tick(self: awake.AwakeClock) -> None:
         """Count every interval that has elapsed, including those of a pause."""
         self._timer = None
@@ -83,21 +83,25 @@ def late_ticks_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(awake.AwakeClock, "_tick", tick)
 
 
-@mutation("adds do not time out while their bookie keeps responding", **BURSTS)
+@mutation(Seeds(**BURSTS))
 def adds_expire_although_responses_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Adds do not time out while their bookie keeps responding."""
+
     def overdue(self: AddRoute, tick: int, moving_since: float, timeout: float) -> bool:
         return tick - self.waits_since >= timeout
 
     monkeypatch.setattr(AddRoute, "overdue", overdue)
 
 
-@mutation("a write that fills a gap does not wait for capacity", hardening=True, calm=True, flavours=("advanced",))
+@mutation(Seeds(hardening=True, calm=True, flavours=("advanced",)))
 def gap_filling_writes_wait_for_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that fills a gap does not wait for capacity."""
     monkeypatch.setattr(AppendGate, "_awaited", lambda self, entry_id: False)
 
 
-@mutation("every outcome of an ensemble change is reported", faults=CHANGES, fault_count=12, **IMPATIENT)
+@mutation(Seeds(faults=CHANGES, fault_count=12, **IMPATIENT), stage=Stage.RARE)
 def cancelled_ensemble_changes_are_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every outcome of an ensemble change is reported."""
     original = AddPipeline.carry_out
 
     def carry_out(self: AddPipeline, decision: Any) -> None:
@@ -109,8 +113,9 @@ def cancelled_ensemble_changes_are_not_reported(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(AddPipeline, "carry_out", carry_out)
 
 
-@mutation("an open that is cancelled leaves nothing behind", **IMPATIENT)
+@mutation(Seeds(**IMPATIENT))
 def cancelled_opens_leave_their_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An open that is cancelled leaves nothing behind."""
     original = LedgerReader.close
 
     async def close(self: LedgerReader) -> None:
@@ -121,8 +126,10 @@ def cancelled_opens_leave_their_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LedgerReader, "close", close)
 
 
-@mutation("a close of the client that is cancelled can be finished", **IMPATIENT)
+@mutation(Seeds(**IMPATIENT))
 def cancelled_closes_are_never_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A close of the client that is cancelled can be finished."""
+
     async def close(self: client_module.BookKeeper) -> None:
         if self.context.closed:
             return
@@ -134,8 +141,9 @@ def cancelled_closes_are_never_finished(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(client_module.BookKeeper, "close", close)
 
 
-@mutation("a resolver's error fails one lookup, not the watch", faults=RESTARTS, fault_count=12, **HARSH)
+@mutation(Seeds(faults=RESTARTS, fault_count=12, **HARSH), stage=Stage.MANUAL)
 def errors_end_the_watch_of_bookies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A resolver's error fails one lookup, not the watch."""
     for module in (client_bookies, locations):
         monkeypatch.setattr(module, "guarded", lambda what: contextlib.nullcontext())
 
@@ -150,8 +158,9 @@ def errors_end_the_watch_of_bookies(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- bookies among hostile peers ---
 
 
-@mutation("one peer's queued reads do not use up the others' capacity", **HOSTILE)
+@mutation(Seeds(**HOSTILE), stage=Stage.RARE)
 def parked_reads_count_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One peer's queued reads do not use up the others' capacity."""
     original = ReadQueue.submit
     queues: dict[Any, dict[ReadQueue, None]] = {}
 
@@ -165,29 +174,29 @@ def parked_reads_count_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReadQueue, "submit", submit)
 
 
-@mutation("unread responses are bounded", **HOSTILE)
+@mutation(Seeds(**HOSTILE))
 def buffered_responses_are_unbounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """MU-37."""
+    """Unread responses are bounded. MU-37."""
     monkeypatch.setattr(Limits, "_reclaim_memory", lambda self: None)
 
 
-@mutation("the memory kept for each ledger is bounded", **HOSTILE)
+@mutation(Seeds(**HOSTILE))
 def keys_of_any_size_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-26."""
+    """The memory kept for each ledger is bounded. BI-26."""
     monkeypatch.setattr(bookie_ledgers, "MAX_MASTER_KEY", 1 << 20)
     monkeypatch.setattr(bookie_journaled, "MAX_LAC_BODY", 1 << 20)
 
 
-@mutation("a waiter that the journal admits has capacity there", **HOSTILE)
+@mutation(Seeds(**HOSTILE))
 def journal_waiters_wake_each_other_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A waiter that the journal admits has capacity there."""
     monkeypatch.setattr(Capacity, "has", lambda self, size: not self._waiters.busy and self._fits(size))
 
 
-@mutation(
-    "a permit that a woken waiter does not take goes to the next",
-    **{**HOSTILE, "settings": {"maxAddsInProgressLimit": 1}},
-)
+@mutation(Seeds(**{**HOSTILE, "settings": {"maxAddsInProgressLimit": 1}}), stage=Stage.RARE)
 def woken_waiters_break_the_chain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A permit that a woken waiter does not take goes to the next."""
+
     def turn_over(self: OneByOne[Any]) -> None:
         self._has_turn = False
 
@@ -197,38 +206,31 @@ def woken_waiters_break_the_chain(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- disks ---
 
 
-@mutation(
-    "a full index does not stop the bookie", faults=("index is full", "ledger disk is full"), fault_count=6, **HARSH
-)
+@mutation(Seeds(faults=("index is full", "ledger disk is full"), fault_count=6, **HARSH))
 def no_space_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-18."""
+    """A full index does not stop the bookie. BI-18."""
     for module in (partition, flusher):
         monkeypatch.setattr(module, "NO_SPACE", ())
 
 
 @mutation(
-    "the order of directories is verified",
-    faults=("swap directories",),
-    engine="DbLedgerStorage",
-    fault_count=6,
-    settings={"journalDirectories": "/journal1,/journal2", "ledgerDirectories": "/ledgers1,/ledgers2"},
-    **HARSH,
+    Seeds(
+        faults=("swap directories",),
+        engine="DbLedgerStorage",
+        fault_count=6,
+        settings={"journalDirectories": "/journal1,/journal2", "ledgerDirectories": "/ledgers1,/ledgers2"},
+        **HARSH,
+    )
 )
 def directories_may_change_places(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-20. Both the cookies and the directories' labels record the order."""
+    """The order of directories is verified. BI-20. Both the cookies and the directories' labels record the order."""
     monkeypatch.setattr(cookie, "verify_places", lambda master, other: None)
     monkeypatch.setattr(bookie_module, "check_mounts", lambda *_: [])
 
 
-@mutation(
-    "a lost mount stops the bookie",
-    faults=("lose a mount", "kill bookie"),
-    fault_count=8,
-    settings={"diskCheckInterval": 500},
-    **HARSH,
-)
+@mutation(Seeds(faults=("lose a mount", "kill bookie"), fault_count=8, settings={"diskCheckInterval": 500}, **HARSH))
 def lost_mounts_are_recreated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """DF-11."""
+    """A lost mount stops the bookie. DF-11."""
 
     def measure(files: Any, roots: Any, stamped: bool = True) -> dict[str, DiskUsage | OSError]:
         for root in roots:
@@ -238,9 +240,9 @@ def lost_mounts_are_recreated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bookie_disks, "measure", measure)
 
 
-@mutation("a corrupt mark is ignored", faults=("flip a bit of a mark",), fault_count=12, quorums=(3, 3, 2), **HARSH)
+@mutation(Seeds(faults=("flip a bit of a mark",), fault_count=12, quorums=(3, 3, 2), **HARSH))
 def corrupt_marks_are_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-22."""
+    """A corrupt mark is ignored. BI-22."""
 
     def decode(cls: type[LogMark], data: bytes) -> LogMark | None:
         return cls(*struct.unpack_from(">qq", data)) if len(data) >= 16 else None
@@ -249,15 +251,9 @@ def corrupt_marks_are_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "is_plausible", lambda files, directory, mark: True)
 
 
-@mutation(
-    "a corrupt index log is not taken for a torn write",
-    faults=("flip a bit of an index log",),
-    fault_count=8,
-    quorums=(3, 3, 2),
-    **HARSH,
-)
+@mutation(Seeds(faults=("flip a bit of an index log",), fault_count=8, quorums=(3, 3, 2), **HARSH))
 def damaged_index_logs_are_cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-22."""
+    """A corrupt index log is not taken for a torn write. BI-22."""
 
     def truncate_log(self: KeyValueState, path: str, batch: int) -> None:
         self.durable = dict(self.base)
@@ -267,7 +263,3 @@ def damaged_index_logs_are_cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
         self.durable, self.damaged_at = dict(self.values), None
 
     monkeypatch.setattr(KeyValueState, "found_damage", truncate_log)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,9 +1,9 @@
-"""Scenarios with lost bookies, workers and locks. They pass on the real autorecovery, and detect its mutations."""
+"""Mutations of autorecovery, and the scenarios with lost bookies, workers and locks that detect them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any
 
 import pytest
@@ -17,15 +17,11 @@ from bookkeeper.errors import LedgerClosedError, LedgerFencedError
 from bookkeeper.metadata.api import LedgerLock
 from bookkeeper.runtime import TaskScope
 from bookkeeper.simulation.checkers.history import Violation
-from tests.support.scale import scaled
+from tests.simulation.healing import bad_copies, closed_ledgers, healers, names_in, skip_verification, until
+from tests.simulation.scenario import Scenario, power_off
 
-from .healing import bad_copies, closed_ledgers, healers, names_in, skip_verification, until
-from .scenario import Scenario, play, power_off
-
-SEEDS = 12
-"""How many seeds each scenario runs, with and without a mutation."""
-
-Patch = Callable[[pytest.MonkeyPatch], None]
+from .registry import Stage, mutation, returning
+from .searches import Script, Seeds
 
 
 async def losses_and_dying_workers(s: Scenario) -> None:
@@ -103,6 +99,18 @@ async def a_lock_that_is_lost(s: Scenario) -> None:
     assert not healer.daemon.worker.kept
 
 
+LOSSES = Script(losses_and_dying_workers, bookies=7)
+SEEMS_LOST = Script(a_bookie_that_only_seems_lost, bookies=4)
+LOST_LOCK = Script(a_lock_that_is_lost, bookies=4)
+
+
+@mutation(Seeds(healing=True, violation="has not acknowledged"))
+def nothing_is_copied(patch: pytest.MonkeyPatch) -> None:
+    skip_verification(patch)
+    patch.setattr(Copier, "copy", returning(None))
+
+
+@mutation(LOSSES, Seeds(healing=True))
 def record_changes_first(patch: pytest.MonkeyPatch) -> None:
     """The metadata names the new bookies before they have acknowledged any entry."""
 
@@ -114,6 +122,7 @@ def record_changes_first(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Copier, "copy", copy_later)
 
 
+@mutation(LOSSES, stage=Stage.STANDARD)
 def last_entry_is_not_copied(patch: pytest.MonkeyPatch) -> None:
     """The last entry of each fragment is not copied."""
     skip_verification(patch)
@@ -126,6 +135,7 @@ def last_entry_is_not_copied(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("bookkeeper.autorecovery.copying.copy.copies", fewer)
 
 
+@mutation(SEEMS_LOST, stage=Stage.STANDARD)
 def open_ledgers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     """The last fragment of an open ledger is repaired without fencing its writer."""
     patch.setattr(fragments, "_settled", lambda *_: True)
@@ -138,6 +148,7 @@ def unsettled_moved(record: Any, fragment: Fragment, chosen: Any) -> Any:
     return record.with_ensemble(fragment.first, fragment.with_bookies(chosen).ensemble)
 
 
+@mutation(LOST_LOCK, stage=Stage.STANDARD)
 def lost_locks_are_not_noticed(patch: pytest.MonkeyPatch) -> None:
     """A worker keeps repairing a ledger whose lock it has lost."""
 
@@ -145,41 +156,3 @@ def lost_locks_are_not_noticed(patch: pytest.MonkeyPatch) -> None:
         return await work
 
     patch.setattr(worker, "while_held", go_on)
-
-
-SCENARIOS = {
-    losses_and_dying_workers: 7,
-    a_bookie_that_only_seems_lost: 4,
-    a_lock_that_is_lost: 4,
-}
-"""The number of bookies in each scenario."""
-
-
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_repair_violates_no_invariant(scenario: Any) -> None:
-    for seed in range(scaled(2, SEEDS)):
-        play(scenario, bookies=SCENARIOS[scenario], seed=seed)
-
-
-@pytest.mark.parametrize(
-    ("mutation", "scenario"),
-    [
-        (record_changes_first, losses_and_dying_workers),
-        (last_entry_is_not_copied, losses_and_dying_workers),
-        (open_ledgers_are_not_fenced, a_bookie_that_only_seems_lost),
-        (lost_locks_are_not_noticed, a_lock_that_is_lost),
-    ],
-    ids=lambda value: value.__name__,
-)
-def test_a_mutation_is_detected(mutation: Patch, scenario: Any) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        mutation(patch)
-        assert any(_violates(scenario, seed) for seed in range(SEEDS)), "no seed detects"
-
-
-def _violates(scenario: Any, seed: int) -> bool:
-    try:
-        play(scenario, bookies=SCENARIOS[scenario], seed=seed)
-    except Violation:
-        return True
-    return False

@@ -1,8 +1,6 @@
-"""Mutations of the compaction of keyed streams. `MUTATIONS[name].patch(monkeypatch)` applies one."""
+"""Mutations of the compaction of keyed streams."""
 
 import math
-from collections.abc import Callable
-from typing import NamedTuple
 
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.compaction.choice import Choice
@@ -10,72 +8,58 @@ from bookkeeper.streams.compaction.ledgers import Leftover, Leftovers
 from bookkeeper.streams.reading.compacted import CompactedSegment
 from bookkeeper.streams.retention.truncation import Truncation
 
-
-class Mutation(NamedTuple):
-    patch: Callable
-    violation: str
-    """A pattern for the violation that must report it."""
-    program: str
-    """A kind of client without which no run reaches it."""
+from .registry import mutation, returning
+from .searches import Seeds
 
 
-MUTATIONS = {}
+def compacting(violation, program="compactors"):
+    """Search the runs with `program` for `violation`. Brokers take time, so they run only where it needs them."""
+
+    def where(run):
+        return program in run.programs and ("brokers" in run.programs) == (program == "keyed producers")
+
+    return Seeds("combined", compacting=True, violation=violation, where=where)
 
 
-def mutation(violation, program="compactors"):
-    def register(patch):
-        MUTATIONS[patch.__name__] = Mutation(patch, violation, program)
-        return patch
-
-    return register
-
-
-def returning(value):
-    async def constant(*_):
-        return value
-
-    return constant
-
-
-@mutation("the key's last|before its retention")
+@mutation(compacting("the key's last|before its retention"))
 def a_pass_checks_its_own_records(monkeypatch):
     check = marking.Superseded._check
     monkeypatch.setattr(marking.Superseded, "_check", lambda self, segment, stop: check(self, segment, stop + 1))
 
 
-@mutation("the key's last")
+@mutation(compacting("the key's last"))
 def empty_values_count_as_tombstones(monkeypatch):
     monkeypatch.setattr(compactor, "is_tombstone", lambda payload: not payload.endswith(b"v") and payload[3] & 1)
 
 
-@mutation("has no key|the key's last")
+@mutation(compacting("has no key|the key's last"))
 def missing_keys_count_as_empty(monkeypatch):
     key_of = marking.key_of
     monkeypatch.setattr(marking, "key_of", lambda payload: key_of(payload) or b"")
 
 
-@mutation("brings back")
+@mutation(compacting("brings back"))
 def clean_segments_are_not_checked_again(monkeypatch):
     monkeypatch.setattr(marking.Superseded, "_check", returning(None))
 
 
-@mutation("before its retention")
+@mutation(compacting("before its retention"))
 def tombstones_expire_at_once(monkeypatch):
     left = Choice._tombstones_left
     monkeypatch.setattr(Choice, "_tombstones_left", lambda self, segment: left(self, segment) - 60)
 
 
-@mutation("tombstone .* remains")
+@mutation(compacting("tombstone .* remains"))
 def tombstones_never_expire(monkeypatch):
     monkeypatch.setattr(Choice, "_tombstones_left", lambda *_: math.inf)
 
 
-@mutation("before the minimum lag")
+@mutation(compacting("before the minimum lag"))
 def the_minimum_lag_is_ignored(monkeypatch):
     monkeypatch.setattr(Choice, "_min_lag_left", lambda *_: 0.0)
 
 
-@mutation("subscriber has not read", "subscribers")
+@mutation(compacting("subscriber has not read", "subscribers"))
 def subscribers_are_ignored(monkeypatch):
     monkeypatch.setattr(Truncation, "unread", returning(None))
 
@@ -89,22 +73,22 @@ def _change_blocks(monkeypatch, column, change):
     monkeypatch.setattr(writing, "encode_block", changed)
 
 
-@mutation("changed or revived")
+@mutation(compacting("changed or revived"))
 def survivors_get_consecutive_offsets(monkeypatch):
     _change_blocks(monkeypatch, "positions", lambda old: range(old[0], old[0] + len(old)))
 
 
-@mutation("changed or revived")
+@mutation(compacting("changed or revived"))
 def survivors_share_one_time(monkeypatch):
     _change_blocks(monkeypatch, "txids", lambda old: [old[-1]] * len(old))
 
 
-@mutation("has moved")
+@mutation(compacting("has moved"))
 def survivors_lose_their_slots(monkeypatch):
     _change_blocks(monkeypatch, "slots", lambda old: [slot + 1 for slot in old])
 
 
-@mutation("skipped")
+@mutation(compacting("skipped"))
 def readers_resume_at_the_next_entry(monkeypatch):
     def rounded_up(self, start):
         return blocks(self, start._replace(entry=start.entry + bool(start.slot), slot=0))
@@ -113,22 +97,22 @@ def readers_resume_at_the_next_entry(monkeypatch):
     monkeypatch.setattr(CompactedSegment, "blocks", rounded_up)
 
 
-@mutation("unused ledger")
+@mutation(compacting("unused ledger"))
 def drafts_of_crashed_runs_are_kept(monkeypatch):
     monkeypatch.setattr(Leftovers, "draft_seconds_left", returning(math.inf))
 
 
-@mutation("unused ledger", "keyed operators")
+@mutation(compacting("unused ledger", "keyed operators"))
 def deleting_a_stream_forgets_replaced_ledgers(monkeypatch):
     monkeypatch.setattr(Leftovers, "clear", returning(None))
 
 
-@mutation("within its grace period")
+@mutation(compacting("within its grace period"))
 def replaced_ledgers_are_deleted_at_once(monkeypatch):
     monkeypatch.setattr(Leftover, "seconds_left", lambda *_: 0.0)
 
 
-@mutation("is deleted, but holds")
+@mutation(compacting("is deleted, but holds"))
 def a_deleted_draft_can_still_be_published(monkeypatch):
     async def discard(self, ledger_id):
         await self._ledgers.delete(ledger_id, lambda _: True)
@@ -136,12 +120,12 @@ def a_deleted_draft_can_still_be_published(monkeypatch):
     monkeypatch.setattr(Leftovers, "discard", discard)
 
 
-@mutation("second time|records were stored|OUT_OF_ORDER", "keyed producers")
+@mutation(compacting("second time|records were stored|OUT_OF_ORDER", "keyed producers"))
 def producer_markers_are_dropped(monkeypatch):
     finish = writing.SurvivorWriter.finish
     monkeypatch.setattr(writing.SurvivorWriter, "finish", lambda self, controls: finish(self, controls[:1]))
 
 
-@mutation("broker has not removed", "keyed producers")
+@mutation(compacting("broker has not removed", "keyed producers"))
 def nothing_becomes_due_by_time(monkeypatch):
     monkeypatch.setattr(compactor.Compactor, "_due", lambda *_: None)
