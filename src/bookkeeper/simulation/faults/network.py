@@ -49,6 +49,20 @@ def isolate(nemesis: Nemesis, fault: Fault) -> bool:
     return partition(nemesis, fault, fault.target, [name for name in _machines(nemesis) if name != fault.target])
 
 
+@fault("cut off client", Group.ON_REQUEST, Target.CLIENT)
+def cut_off_client(nemesis: Nemesis, fault: Fault) -> bool:
+    """Block a client's traffic with some or all bookies, the store or the other clients, in one direction or both."""
+    rng, bookies = random.Random(fault.at), nemesis.cluster.names
+    clients = [name for name in nemesis.clients if name != fault.target]
+    others = rng.choice((bookies, bookies, rng.sample(bookies, rng.randint(1, len(bookies))), [STORE], clients))
+    for other in others:
+        if fault.amount % 4 != 0:
+            _block(nemesis, other, fault.target, fault.duration)
+        if fault.amount % 4 < 2:
+            _block(nemesis, fault.target, other, fault.duration)
+    return bool(others)
+
+
 @fault("swizzle links")
 def swizzle(nemesis: Nemesis, fault: Fault) -> bool:
     """Block a dozen random links one after the other, and restore them in a different order."""

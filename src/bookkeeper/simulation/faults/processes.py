@@ -19,6 +19,7 @@ def kill(nemesis: Nemesis, fault: Fault) -> bool:
 
 
 @fault("power off bookie")
+@fault("power off client", Group.ON_REQUEST, Target.CLIENT)
 def power_off(nemesis: Nemesis, fault: Fault) -> bool:
     was_up = nemesis.cluster.is_up(fault.target)
     nemesis.cluster.machine(fault.target).power_off()

@@ -51,6 +51,7 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.settings |= draw_index_settings(rng) | _draw_background(rng)
     _add_programs(rng, run, options)
     run.kinds = (*subset(rng, BASIC_FAULTS, 0.2), *subset(rng, ("pause client", STALL, STALL)))
+    run.kinds += subset(rng, ("power off client", "cut off client"), 0.15)
     if rng.random() < 0.4 or options.hardening:
         run.kinds += subset(rng, HARDENING_FAULTS, 0.25)
     if run.quorums[2] > 1:

@@ -1,6 +1,7 @@
 """Runs a random subset of all clients and operator procedures on one cluster, under a random subset of all faults.
 
 `--workload combined` draws from everything. `--workload ledgers` and its options are presets with ledger clients only.
+The stream, sink and broker workloads are presets with clients of their own (`preset`).
 
 A run has three phases. First the client programs work while the nemesis injects faults, and the checkers observe every
 result, bookie response, metadata change and restart. Then the faults end, and every bookie must become writable again.
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -32,7 +34,7 @@ from ...world.options import NetworkOptions, WorldOptions
 from ...world.stale_reads import STALE_READ
 from ..ledgers.autorecovery import FINAL_SETTINGS, run_autorecovery
 from ..ledgers.clients import Clients, Program
-from ..ledgers.configuration import draw
+from ..ledgers.configuration import Configuration, draw
 from ..ledgers.programs import Programs, eventually, recover_and_verify, time_limit
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
@@ -69,8 +71,7 @@ class CombinedWorkload:
 
     def __init__(self, sim: Simulation) -> None:
         self.sim, self.world, self.history = sim, sim.world, sim.history
-        choose = draw_combined if sim.options.workload == "combined" else draw
-        self.configuration = configuration = choose(sim.world.rng_for("configuration"), sim.options)
+        self.configuration = configuration = self.configure(sim.world.rng_for("configuration"))
         sim.report.description = str(configuration)
         sim.world.options = configuration.world
         sim.time_limit = 3600.0
@@ -98,6 +99,19 @@ class CombinedWorkload:
         if sim.checked and configuration.programs.get("hostiles"):
             self._watch_isolation()
 
+    def configure(self, rng: random.Random) -> Configuration:
+        return (draw_combined if self.sim.options.workload == "combined" else draw)(rng, self.sim.options)
+
+    async def start_preset(self) -> list[str]:
+        """Start a preset's own clients, and return the machines that faults may hit."""
+        return []
+
+    async def finish_preset(self) -> None:
+        """Let a preset's clients finish on the healed cluster, and check what they saw."""
+
+    async def check_preset(self, bk: BookKeeper) -> None:
+        """Check what a preset's clients have stored. Called before and after the final power loss."""
+
     async def run(self) -> None:
         configuration = self.configuration
         programs = Programs(self.cluster, self.history, configuration)
@@ -108,8 +122,9 @@ class CombinedWorkload:
         if self._replicas is not None:
             for name in (*self.cluster.names, *machines):
                 self._replicas.lag(name)
+        targets = machines + await self.start_preset()
         await self.faults.inject(
-            machines, configuration.kinds, configuration.fault_count, configuration.seconds, configuration.triggers
+            targets, configuration.kinds, configuration.fault_count, configuration.seconds, configuration.triggers
         )
         await restoring
         clients.stop()
@@ -124,6 +139,7 @@ class CombinedWorkload:
         for name in machines:
             self.cluster.machine(name).kill()
         await self.faults.restore_bookies()
+        await self.finish_preset()
         if self._restorer is not None:
             await self._restorer.finish()
         checking.cancel()
@@ -298,8 +314,9 @@ class CombinedWorkload:
     async def _check_all(self) -> None:
         await self._named.check_all()
         await self._check_ledgers()
-        if self._streams is not None:
-            async with self._client(VERIFIER) as bk:
+        async with self._client(VERIFIER) as bk:
+            await self.check_preset(bk)
+            if self._streams is not None:
                 await self._streams.verify(bk)
 
     async def _check_ledgers(self) -> None:
