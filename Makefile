@@ -260,7 +260,7 @@ soak: setup ### simulate for a fixed time (HOURS=8 FIRST=100000)
 
 .PHONY: mutations
 mutations: setup ### search for a seed that detects each deliberate bug (about an hour)
-	$(BIN)/python -m tests.simulation.hardened_mutations
+	$(BIN)/python -m tests.mutations
 
 .PHONY: model
 model: setup ### model-check the protocol, including searches that need gigabytes

@@ -10,6 +10,7 @@ QUICK = (
     "tests/conformance/test_streams.py",
     "tests/conformance/test_tree.py",
     "tests/integration/test_readme.py",
+    "tests/mutations/test_mutations.py::test_the_patch_applies",
     "tests/releases/test_surface.py",
     "tests/scenarios/",
     "tests/simulation/test_broker.py::test_no_record_or_commit_is_lost_duplicated_or_reordered",
