@@ -123,6 +123,7 @@ class SimulatedDisk:
         self.index_seconds = 0.0
         """Seconds by which slow key-value store accesses will delay the current worker thread call."""
         self._unmounted: dict[str, _Mount] = {}
+        self._unsynced_moves: list[tuple[str, str]] = []  # renamed directories, oldest first
         self.failed: dict[str, int] = {}
         """The errno of each failed mount point, kept across restarts. EROFS still allows reads; EIO allows nothing."""
 
@@ -204,6 +205,7 @@ class SimulatedDisk:
         """Replace the disk's content with one of the states that a power loss may leave."""
         self.epoch += 1
         self.mount()
+        self._undo_moves()
         names = dict(self._durable_names)
         for name, inode in self.names.items():
             if names.get(name) is not inode and self._rng.random() < self.options.name_chance:
@@ -263,6 +265,7 @@ class SimulatedDisk:
         """Replace the disk with an empty one."""
         self.epoch += 1
         self.names, self._durable_names, self.directories, self.stores = {}, {}, {"/": None}, {}
+        self._unsynced_moves.clear()
         self.failed.clear()
 
     # --- mounts ---
@@ -294,6 +297,7 @@ class SimulatedDisk:
         """Capture what a power loss at this moment would leave below each of the directories `roots`."""
         image = SimulatedDisk(self._rng, self._note, self.options)
         image.names, image._durable_names, image.directories, image.stores = deepcopy(self._tables())
+        image._unsynced_moves = list(self._unsynced_moves)
         image.power_loss()
         return {root: image._detach(root) for root in roots}
 
@@ -316,8 +320,40 @@ class SimulatedDisk:
 
     # --- names ---
 
+    def rename_directory(self, old: str, new: str) -> None:
+        """Rename a directory atomically. A power loss may undo this until the new name's parent is synced."""
+        if new.startswith(old + "/"):
+            raise OSError(errno.EINVAL, "Invalid argument", new)
+        if _parent(new) not in self.directories:
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory", new)
+        if new in self.names:
+            raise NotADirectoryError(errno.ENOTDIR, "Not a directory", new)
+        if any(name.startswith(new + "/") for name in (*self.names, *self.directories, *self.stores)):
+            raise OSError(errno.ENOTEMPTY, "Directory not empty", new)
+        self._move(old, new)
+        self._unsynced_moves.append((old, new))
+
+    def _move(self, old: str, new: str) -> None:
+        self._detach(new)
+        for mine, taken in zip(self._tables(), self._detach(old), strict=True):
+            mine.update({new + name.removeprefix(old): value for name, value in taken.items()})
+        if old in self.stores:
+            self.stores[new] = self.stores.pop(old)
+        self.directories[new] = self.directories.pop(old)
+
+    def _undo_moves(self) -> None:
+        """Undo some of the latest unsynced renames. New directories are durable at once, so reusing a name also makes
+        the rename that freed it durable."""
+        moves, self._unsynced_moves = self._unsynced_moves, []
+        for old, new in reversed(moves):
+            undoable = new in self.directories and old not in self.directories and _parent(old) in self.directories
+            if not undoable or self._rng.random() < self.options.name_chance:
+                return
+            self._move(new, old)
+
     def sync_directory(self, path: str) -> None:
         prefix = path.rstrip("/") + "/"
+        self._unsynced_moves = [move for move in self._unsynced_moves if _parent(move[1]).rstrip("/") + "/" != prefix]
         names, durable = self.names, self._durable_names
         for name in [name for name, inode in durable.items() if names.get(name) is not inode]:
             if _parent(name) + "/" == prefix:
@@ -467,6 +503,9 @@ class SimulatedFiles(Files):
         self._disk.call(f"rename {old} {new}", self._epoch, new)
         if old in self._disk.stores:
             self._disk.stores[new] = self._disk.stores.pop(old)
+            return
+        if old in self._disk.directories:
+            self._disk.rename_directory(old, new)
             return
         if old not in self._disk.names:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", old)
