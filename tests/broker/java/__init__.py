@@ -19,6 +19,7 @@ def jars(version=VERSION):
     directory = cache_home / "bookkeeper-interop" / f"kafka-tools-{version}-{zlib.crc32(pom.read_bytes()):08x}"
     if not (directory / ".complete").exists():
         fetch = ["-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={directory}"]
+        fetch += ["-Pmirror-maker"] * (version == VERSION)  # the other releases serve only as brokers
         subprocess.run([require("mvn"), *fetch, f"-Dkafka.version={version}"], check=True)
         (directory / ".complete").touch()
     return directory
