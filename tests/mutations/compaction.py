@@ -49,6 +49,11 @@ def tombstones_expire_at_once(monkeypatch):
     monkeypatch.setattr(Choice, "_tombstones_left", lambda self, segment: left(self, segment) - 60)
 
 
+@mutation(compacting("the stream's last record"))
+def the_last_tombstone_expires(monkeypatch):
+    monkeypatch.setattr(compactor.Compactor, "_final_tombstone", returning(None))
+
+
 @mutation(compacting("tombstone .* remains"))
 def tombstones_never_expire(monkeypatch):
     monkeypatch.setattr(Choice, "_tombstones_left", lambda *_: math.inf)

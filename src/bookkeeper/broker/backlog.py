@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 from ..client.entry import LedgerEntry
 from ..streams.errors import CorruptEntryError
+from ..streams.formats.blocks import decode_block
 from ..streams.formats.entry import open_entry, producer_codec
-from ..streams.formats.records import encode_records
+from ..streams.formats.records import encode_record, encode_records
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.formats.stored import StoredRecords
 from ..streams.reading.search import decode_stored
@@ -34,10 +35,10 @@ class BatchCollector:
 
     def __init__(self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, options: ReadOptions) -> None:
         self.options = options
+        self.epoch = epoch
         self.full = False
         """Whether records of the last entry were left out."""
         self._segment = segment
-        self._epoch = epoch
         self._keyed = keyed
         self._codec = 0
         self._done: list[bytes] = []
@@ -83,7 +84,11 @@ class BatchCollector:
         body, codec = (open_entry(data), producer_codec(data)) if self._segment.enveloped else (data, 0)
         self._stored_bytes += len(data)
         self._body_bytes += len(body)
-        if has_record_sets(body):
+        if self.options.append_time and self._segment.survivors is not None:
+            for _, stored in decode_block(decode_stored(self._segment, entry)).by_entry():  # each has its own time
+                if not self.full:
+                    self._add(b"".join(map(encode_record, stored.payloads, stored.txids, stored.positions)), codec)
+        elif has_record_sets(body):
             self.add_records(decode_stored(self._segment, entry).users())
         else:
             self._add(body, codec)
@@ -106,15 +111,15 @@ class BatchCollector:
             self.finish()
 
     def skip_rest(self) -> None:
-        """Let the current batch cover the segment's remaining offsets, whose records compaction has removed."""
-        if self._records.count or not self._done:  # otherwise the next fetch skips them, which saves an empty batch
-            self._records.span = self._segment.sequence_id + self._segment.records - self._base
+        """Move past the segment's remaining offsets, whose records compaction has removed."""
+        self.finish()
+        self._base = self._segment.sequence_id + self._segment.records
 
     def finish(self) -> list[bytes]:
         """End the current batch, and return all batches."""
         if (records := self._records).span:
             append_time = self.options.append_time
-            self._done.append(build_batch(records, self._base, self._epoch, append_time=append_time, codec=self._codec))
+            self._done.append(build_batch(records, self._base, self.epoch, append_time=append_time, codec=self._codec))
             self._done_bytes += HEADER_SIZE + len(records.out)
             self._base, self._codec = self.offset, 0
             self._records = self._new_builder()

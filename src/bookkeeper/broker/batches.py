@@ -173,9 +173,22 @@ def build_batch(
     attributes, data = _LOG_APPEND_TIME if append_time and records.same_time else 0, records.out.getvalue()
     if len(compressed := compress(codec, data)) < len(data):
         attributes, data = attributes | codec, compressed
-    max_time = records.max_time if records.count else -1
-    fields = _FIELDS.pack(attributes, records.span - 1, records.base_time, max_time, -1, -1, -1, records.count)
+    fields = _FIELDS.pack(attributes, records.span - 1, records.base_time, records.max_time, -1, -1, -1, records.count)
     return _assemble(offset, epoch, fields, data)
+
+
+def extend_batch(batch: bytes, end: int) -> bytes:
+    """Return a batch that also covers the offsets up to `end`, which have no records, so that consumers pass them."""
+    offset, _, epoch = PREFIX.unpack_from(batch)
+    attributes, last_delta, *others = _FIELDS.unpack_from(batch, _FIELDS_AT)
+    if not last_delta < end - offset - 1 < 1 << 31:
+        return batch
+    return _assemble(offset, epoch, _FIELDS.pack(attributes, end - offset - 1, *others), batch[HEADER_SIZE:])
+
+
+def empty_batch(offset: int, end: int, epoch: int) -> bytes:
+    """Return a batch without records that covers the offsets from `offset` up to `end`, or as many as it can."""
+    return _assemble(offset, epoch, _FIELDS.pack(0, min(end - offset, 1 << 31) - 1, -1, -1, -1, -1, -1, 0), b"")
 
 
 def compress(codec: int, records: bytes) -> bytes:

@@ -19,7 +19,7 @@ from functools import partial
 
 from ..client.entry import LedgerEntry
 from ..client.reader import LedgerReader
-from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
+from ..errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import TaskScope
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
@@ -30,6 +30,7 @@ from ..streams.reading.search import decode_stored
 from ..streams.stream import Stream
 from ..streams.topics.offsets import epoch_of, start_offset, with_offsets
 from .backlog import BatchCollector, ReadOptions
+from .batches import empty_batch, extend_batch
 from .cluster import repeat
 from .epochs import LeaderEpoch
 from .memory import Pool
@@ -37,6 +38,9 @@ from .read_ahead import ReadAhead
 
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
+
+FILL_SECONDS = 0.25
+"""After this time, a read that has records opens no further segment."""
 
 FETCHES_AHEAD = 2
 """One read-ahead covers this many fetches, so the bookies work on it while the broker converts earlier entries."""
@@ -269,26 +273,53 @@ class Log:
     async def read(self, offset: int, options: ReadOptions) -> tuple[list[bytes], int]:
         """Read from `offset`, which must be below the high watermark. Return Kafka batches and the next offset to read.
 
-        Offsets removed by compaction are skipped. At least one batch is returned, even if it is empty. The result
-        exceeds the size limit only if it is a single record. Raises the errors of a stream reader.
+        The result is filled from several completed segments, and exceeds the size limit only if it is a single record.
+        Its last batch covers the removed offsets that follow it, because some clients cannot pass a batch without
+        records. That is returned only if no record follows `offset`. Raises the errors of a stream reader.
         """
+        found: list[bytes] = []
+        first, size, deadline = offset, 0, self._context.runtime.now() + FILL_SECONDS
+        while True:
+            try:
+                batches = await self._read_next(offset, options._replace(max_bytes=options.max_bytes - size))
+            except BookKeeperError:
+                if not found:
+                    raise
+                break  # the next read reports it
+            more = batches.finish()
+            if found and more and size + batches.size > options.max_bytes:
+                break
+            found += more
+            offset, size = batches.offset, size + batches.size
+            has_room = size <= options.max_bytes // 2 and self._context.runtime.now() < deadline
+            if offset >= self.end or (found and not self._continues_at(offset, has_room)):
+                break
+            await asyncio.sleep(0)  # there may be thousands of segments without records
+        if not found:
+            return [empty_batch(first, offset, batches.epoch)], offset
+        return [*found[:-1], extend_batch(found[-1], offset)], offset
+
+    def _continues_at(self, offset: int, has_room: bool) -> bool:
+        """Return whether a read should go on because a completed segment starts at `offset`. One without records needs
+        no room in the response."""
+        index = bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)
+        if not index or (segment := self.segments[index - 1]).sequence_id != offset or not segment.completed:
+            return False
+        return has_room or not segment.stored_records
+
+    async def _read_next(self, offset: int, options: ReadOptions) -> BatchCollector:
+        """Read from the segment that holds `offset`, following it to a new ledger if compaction has replaced it."""
         segment = await self._segment_with(offset)
         while True:
             if offset < self.start:  # truncated records must not pass for a gap
                 raise StreamStateError(f"offset {offset} was deleted while it was being read")
             try:
-                batches = await self._read_segment(segment, offset, options)
+                return await self._read_segment(segment, offset, options)
             except BKError:
                 if (newer := await self.stream.history.replacement(segment)) is None:
                     raise
                 await self.refresh()
                 segment = newer
-                continue
-            if batches.size or batches.offset >= self.end:
-                return batches.finish(), batches.offset
-            offset = batches.offset
-            await asyncio.sleep(0)  # there may be thousands of segments without records
-            segment = await self._segment_with(offset)
 
     async def _read_segment(self, segment: SegmentMetadata, offset: int, options: ReadOptions) -> BatchCollector:
         epoch = min(epoch_of(segment.ledger_id), self._epoch.value)

@@ -1,5 +1,6 @@
 """Random histories of a compacted topic, and what a client sees once both servers have compacted them."""
 
+import asyncio
 import random
 
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
@@ -18,6 +19,7 @@ class History:
     def __init__(self, session, seed):
         self.session, self.rng = session, random.Random(seed)
         self.keeps_tombstones, self.policy = seed % 2, ("compact", "compact,delete")[seed // 2 % 2]
+        self.ends_in_tombstone = seed // 4 % 2 == 0
         self.end = 0
 
     async def run(self):
@@ -51,13 +53,19 @@ class History:
         return batch
 
     async def settle(self):
-        """Cause two passes over all records. Kafka starts one only for new records before its active segment."""
+        """Cause two passes over all records. Kafka starts one only for new records before its active segment.
+
+        In half of the histories, the log ends with a tombstone that must stay.
+        """
         for _ in range(2):
             await self.append([(1, b"twice")] * 2)
             await self.append([(1100, b"once%d" % self.end)])
+            if self.ends_in_tombstone:
+                await self.append([(None, b"last%d" % self.end + bytes(1100))])  # large enough to end a segment
             await self.session.poll(self.read, lambda found: len({each[2] for each in found}) == len(found))
         if not self.keeps_tombstones:
-            await self.session.poll(self.read, lambda found: all(each[1] is not None for each in found))
+            await self.session.poll(self.read, lambda found: all(each[1] is not None for each in found[:-1]))
+            await asyncio.sleep(1)  # several rounds of the cleaner, in which nothing more may disappear
 
     async def read(self, offset=0):
         records = []
@@ -65,7 +73,8 @@ class History:
             found = _first(await self.session.call("Fetch", 12, **_fetch(TOPIC, 0, offset)), "responses")
             if found["error_code"]:
                 return found["error_code"]
-            records += records_from(offset, found["records"])
+            records += (fetched := records_from(offset, found["records"]))
+            assert fetched or self.session.is_kafka, f"a fetch at {offset} of {self.end} returned no record"
             for batch in whole_batches(found["records"]):
                 offset = int.from_bytes(batch[:8]) + int.from_bytes(batch[23:27]) + 1
         return records

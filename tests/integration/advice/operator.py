@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+import subprocess
 import sys
 from contextlib import AsyncExitStack
 
@@ -80,6 +81,12 @@ class Advice:
     async def run(self, start, *more, code=0, **values):
         """Run the next command that begins with `start`, with `values` for its placeholders."""
         return await self._op.run(self._next(start, values), *more, code=code)
+
+    async def pipe(self, start, data, **values):
+        """The same in a process of its own, with `data` as its input."""
+        words = [sys.executable, "-m", "bookkeeper", *shlex.split(self._next(start, values))]
+        environment = os.environ | {"BOOKKEEPER_URI": self._op.uri}
+        await asyncio.to_thread(subprocess.run, words, input=data, env=environment, check=True)
 
     async def start(self, start, *more):
         """The same for a server, which runs until the test ends."""

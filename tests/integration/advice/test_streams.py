@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,6 +12,8 @@ from bookkeeper.cli.doctor import orphans
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams import abandoned
+from bookkeeper.streams.compaction.compactor import Compactor
+from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.policy import Visibility, WritePolicy
 from bookkeeper.streams.segment_writer import SegmentWriter
 from bookkeeper.streams.topics import Topics
@@ -65,6 +68,25 @@ async def test_the_segments_of_dead_writers_are_completed(op, ns, monkeypatch):
     await (await op.advice("segment-ledger-missing")).run("stream recover", STREAM="s")
     await op.cured()
     assert await records(ns, "s") == ENTRIES
+
+
+@follows("partition-ends-in-gap")
+async def test_a_partition_gets_a_last_record_again(op, ns, monkeypatch):
+    monkeypatch.setattr(Compactor, "_final_tombstone", AsyncMock(return_value=None))  # as release 0.3.0 did
+    await op.run("topic create t --partitions 3 --config cleanup.policy=compact --config delete.retention.ms=0")
+    for index, values in enumerate([(b"v", b"v", None), (None, b"v", b"v"), (None,)]):
+        async with ns.open_writer(f"t/{index}") as writer:
+            await writer.append_batch([encode_keyed(value, b"%d" % at) for at, value in enumerate(values)])
+
+        async def tombstone_is_gone(name=f"t/{index}", values=values):
+            await ns.compact(name)
+            return await ns.count(name) == len(values) - 1
+
+        await until(tombstone_is_gone)
+    assert (await op.findings())["partition-ends-in-gap"]["what"].endswith("t/0, t/2")
+    for name in "t/0", "t/2":
+        await (await op.advice("partition-ends-in-gap")).pipe("stream append", b"unused\n", STREAM=name)
+    await op.gone("partition-ends-in-gap")
 
 
 @follows("partitions-missing", "partitions-offline", "topics-compacted", "consumer-lag")

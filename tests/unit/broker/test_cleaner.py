@@ -44,10 +44,10 @@ def cleaner(k):
 @cleaning
 async def test_values_then_tombstones_then_ledgers_go_without_further_writes(k):
     await k.create(**EAGER, delete_retention_ms=10_000, file_delete_delay_ms=20_000)
-    await put(k, "abab"), await put(k, "b", None)
-    assert [await offsets_after(k, seconds) for seconds in (0.5, 5, 10)] == [[0, 1, 2, 3, 4], [2, 4], [2]]
-    assert (await k.offset(-2), await k.offset(), cleaner(k).totals["deleted_ledgers"]) == (0, 5, 0)
-    assert await offsets_after(k, 25) == [2]
+    await put(k, "abab"), await put(k, "bc", None)
+    assert [await offsets_after(k, seconds) for seconds in (0.5, 5, 10)] == [[0, 1, 2, 3, 4, 5], [2, 4, 5], [2, 5]]
+    assert (await k.offset(-2), await k.offset(), cleaner(k).totals["deleted_ledgers"]) == (0, 6, 0)
+    assert await offsets_after(k, 25) == [2, 5]
     assert [cleaner(k).totals[name] for name in ("removed_records", "deleted_ledgers")] == [4, 2]
     assert 500 < await k.brokers.running["k1"].partitions.get("t", 0).size() < 1000
 
@@ -102,12 +102,14 @@ async def test_a_producer_is_remembered_when_all_its_records_and_their_ledger_ar
     await put(k, "aa", producer=(producer, 0, 0)), await put(k, "a", None, producer=(producer, 0, 2))
     log = k.brokers.running["k1"].partitions.get("t", 0).log
     original = await until(lambda: log.ledger_segments[0].completed and log.ledger_segments[:1])
-    assert await offsets_after(k, 10) == []
+    async with k.ns.open_writer("t/0", lock_timeout=None) as writer:  # its segment has no state of producers
+        await writer.append(b"v", key=b"later")
+    assert await offsets_after(k, 10) == [3]
     log.ledger_segments = original  # a new writer may have listed the segments just before the compaction
     assert len(await k.sim.on("k1", load_producers(log, k.now_ms(), None))) == 1
     await k.restart()
     results = [await put(k, "aa", producer=(producer, 0, sequence)) for sequence in (0, 9, 3)]
-    assert results == [0, "OUT_OF_ORDER_SEQUENCE_NUMBER", 3]
+    assert results == [0, "OUT_OF_ORDER_SEQUENCE_NUMBER", 4]
 
 
 @cleaning

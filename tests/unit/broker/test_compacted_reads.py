@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
@@ -10,6 +11,7 @@ from bookkeeper import CompactionPolicy
 from bookkeeper.broker.log import Log
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches
+from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
 
 from .rig import simulated
@@ -34,6 +36,11 @@ async def write(k, *segments, size=100, **configs):
         await partition(k).appender.writer.roll()
 
 
+def remove_final_tombstones(monkeypatch):
+    """Compact as release 0.3.0 did."""
+    monkeypatch.setattr(Compactor, "_final_tombstone", AsyncMock(return_value=None))
+
+
 async def compact(k):
     stream = await Stream.load(k.ns.context, "t/0")
     for _ in range(2):  # the second run removes the tombstones
@@ -48,36 +55,41 @@ async def consume(k, position, size=1 << 20):
         data = await fetch_bytes(k, position, size)
         found, batches = [offset for offset in decode_batches(data) if offset >= position], MemoryRecords(data)
         while batches.has_next():
-            position = batches.next_batch().next_offset
-        assert found or position == end
+            batch = batches.next_batch()
+            position = batch.next_offset
+            assert list(batch) or (position == end and not offsets + found)
         offsets += found
     assert position == end
     return offsets
 
 
 @pytest.mark.parametrize(("size", "times"), [(1, "CreateTime"), (1 << 20, "CreateTime"), (1 << 20, "LogAppendTime")])
+@pytest.mark.parametrize("last", [[15], []])
 @simulated()
-async def test_consumers_skip_gaps_from_every_offset(k, size, times):
+async def test_consumers_skip_gaps_from_every_offset(k, monkeypatch, size, times, last):
+    """A consumer gets a batch without records only if it starts after the last record."""
+    if not last:
+        remove_final_tombstones(monkeypatch)
     await write(k, "xaxxbx", "xx", "xy", "cd", "xeX", "Y", message_timestamp_type=times)
     before = await k.records()
     await compact(k)
-    kept = [1, 4, 10, 11, 13]
+    kept = [1, 4, 10, 11, 13, *last]
     for _ in range(2):  # at first the tail cache still has every record
         assert (await k.offset(-2), await k.offset(-1)) == (0, 16)
         for start in range(16):
             assert await consume(k, start, size) == [offset for offset in kept if offset >= start]
-        assert (await k.fetch(0))["records"] == {1: before[1], 4: before[4]}
+        assert (await k.fetch(0))["records"] == {offset: before[offset] for offset in kept}
         await k.restart()
-    assert (await k.send(KafkaRecord(b"", b"f")), await consume(k, 14)) == (16, [16])
+    assert (await k.send(KafkaRecord(b"", b"f")), await consume(k, 14)) == (16, [*last, 16])
 
 
 @simulated()
 async def test_look_up_by_time_finds_the_next_record_that_remains(k):
     await write(k, "xaxxbx", "xx", "xeX")
     await compact(k)
-    assert [await k.offset(TIME + offset) for offset in range(12)] == [1, 1, 4, 4, 4, 9, 9, 9, 9, 9, -1, -1]
+    assert [await k.offset(TIME + offset) for offset in range(12)] == [1, 1, 4, 4, 4, 9, 9, 9, 9, 9, 10, -1]
     [found] = (await k.call("ListOffsets", 7, topics=[{"name": "t", "partitions": [{"timestamp": -3}]}]))["topics"]
-    assert found["partitions"][0]["offset"] == 9
+    assert found["partitions"][0]["offset"] == 10
 
 
 @simulated(tail_cache_bytes=0)
@@ -100,3 +112,25 @@ async def test_a_fetch_continues_in_the_ledger_that_replaced_the_one_it_was_read
     await write(k, "xaxbx")
     monkeypatch.setattr(Log, "_open", overtaken)
     assert list(decode_batches(await fetch_bytes(k))) == [1, 3, 4]
+
+
+@simulated(tail_cache_bytes=0)
+async def test_a_fetch_is_filled_from_several_segments_up_to_its_limit(k):
+    await write(k, *"abcdefghij", size=1000)
+    assert list(decode_batches(await fetch_bytes(k))) == list(range(10))
+    for size in range(2000, 2400, 20):
+        assert len(await fetch_bytes(k, 0, size)) <= size
+
+
+@simulated()
+async def test_compaction_keeps_the_timestamp_type(k):
+    await k.create(message_timestamp_type="LogAppendTime")
+    for key in b"a", b"b", b"c", b"a":
+        await k.send(KafkaRecord(b"v", key)), await asyncio.sleep(0.05)
+    before = await k.records()
+    await partition(k).appender.writer.roll()
+    await compact(k)
+    batches, found = MemoryRecords(await fetch_bytes(k)), []
+    while batches.has_next():
+        found += [(record.timestamp_type, record.timestamp) for record in batches.next_batch()]
+    assert found == [(1, record.timestamp) for record in before[1:]]

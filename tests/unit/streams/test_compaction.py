@@ -160,14 +160,34 @@ async def test_tombstones_and_replaced_ledgers_stay_for_their_periods(ns, advanc
     advance(3 * HOUR)
     assert (await compact(ns, policy)).deleted == (original,)
     assert letters(await read(ns)) == "bA"
+    await write(ns, "c")
+    await compact(ns, policy)
+    assert letters(await read(ns)) == "bAc"
     advance(3 * HOUR)
     await compact(ns, policy)
-    assert (letters(await read(ns)), (await ns.last("a")).key, await stream_offsets(ns, "a")) == ("b", b"b", (0, 4))
+    assert (letters(await read(ns)), await stream_offsets(ns, "a")) == ("bc", (0, 5))
     advance(3 * HOUR)
     assert (await compact(ns, None)).due_in == math.inf
     assert not await spare_ledgers(ns)
-    await write(ns, "c")
-    assert (await ns.last("a")).sequence_id == 4
+
+
+@pytest.mark.parametrize(
+    ("segments", "start", "kept"),
+    [(["ab", "A"], 0, "bA"), (["abcBA"], 0, "cA"), (["aB", "CdEfghijA", ""], 0, "dfghijA"), (["XYZbCA"], 2, "bA")],
+)
+async def test_the_last_record_stays_until_a_later_one_exists(ns, advance, segments, start, kept):
+    await write(ns, *segments)
+    await ns.truncate("a", (await read(ns))[start].position)
+    for _ in range(3):
+        done = await compact(ns)
+        advance(30 * HOUR)
+    assert letters(await read(ns)) == kept
+    assert (done.bytes_read, done.due_in) == (0, math.inf)
+    async with ns.open_writer("a") as writer:
+        await writer.append(payload("z"))
+        await writer.flush()
+        await compact(ns)
+    assert letters(await read(ns)) == kept[:-1] + "z"
 
 
 async def test_lags_and_the_ratio_decide_when_to_compact(ns, advance):

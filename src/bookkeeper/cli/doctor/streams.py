@@ -9,11 +9,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
 from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
+from ...streams.errors import StreamEmptyError
 from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.names.windows import NEWEST
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
+from ...streams.reading.queries import last_record
+from ...streams.reading.segment_list import retained
 from ...streams.stream import Stream
+from ...streams.topics import Topics
 from ..metadata.namespaces import find_namespaces
 from ..output import counted, text_of
 from .orphans import orphan_findings
@@ -39,16 +43,22 @@ async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_le
                         found.append(_hidden_records(path, stuck))
                     if lacking := await _streams_where(namespace, _lacks_ledger):
                         found.append(_missing_ledgers(path, lacking))
+                    if gaps := await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace)):
+                        found.append(_missing_last_records(path, gaps))
     except (BookKeeperError, TimeoutError) as error:
         found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
     return found
 
 
-async def _streams_where(namespace: Namespace, holds: Callable[[Stream], Awaitable[object]]) -> list[str]:
+async def _streams_where(
+    namespace: Namespace, holds: Callable[[Stream], Awaitable[object]], names: Sequence[str] | None = None
+) -> list[str]:
     async def check(name: str) -> object:
         return await holds(await Stream.load(namespace.context, name))
 
-    names = [] if namespace.context.federation is not None else [name async for name in namespace.list(recursive=True)]
+    if names is None:
+        federated = namespace.context.federation is not None
+        names = [] if federated else [name async for name in namespace.list(recursive=True)]
     found = []
     for start in range(0, len(names), RECOVERED_AT_ONCE):
         some = names[start : start + RECOVERED_AT_ONCE]
@@ -77,6 +87,34 @@ async def _lacks_ledger(stream: Stream) -> bool:
                 # An empty segment is removed before its ledger, and may have been since the listing.
                 return segment in await stream.segments.listed(NEWEST)
     return False
+
+
+async def _compacted_partitions(namespace: Namespace) -> list[str]:
+    topics = await Topics(namespace).stored()
+    return [stream for topic in topics.values() if topic.compaction_enabled for stream in topic.streams]
+
+
+async def _ends_in_gap(stream: Stream) -> bool:
+    """Return whether compaction has removed the last record of a topic's partition, as release 0.3.0 could."""
+    written = [each for each in retained(await stream.segments.listed(NEWEST)) if each.records]
+    if not written or written[-1].survivors is None:
+        return False
+    try:
+        last = await last_record(stream.segments, stream.catalog)
+    except StreamEmptyError:
+        return True
+    return last.sequence_id < written[-1].sequence_id + written[-1].records - 1
+
+
+def _missing_last_records(path: str, names: Sequence[str]) -> Finding:
+    return Finding(
+        "partition-ends-in-gap",
+        Severity.WARNING,
+        f"compaction has removed the last record of {counted(len(names), 'partition')} in {path}, so kafka-go may "
+        f"repeat records and KafkaJS fetches without a pause: {examples(names)}",
+        "produce one record to each of these partitions, such as a tombstone for an unused key: pipe that key to "
+        f"`bookkeeper stream append STREAM --keys --tombstones --namespace {shlex.quote(path)}`",
+    )
 
 
 def _missing_ledgers(path: str, names: Sequence[str]) -> Finding:

@@ -226,6 +226,8 @@ class CompactionChecker:
             return None
         if row.record.value is not None:
             return "which is the key's last"
+        if row.offset == max(log.rows()):
+            return "which is the stream's last record"
         if older := [each for each in log.visible() if each.record.key == key]:
             return f"which brings back {older[-1]}"
         if not self._has_passed(self._policy.delete_retention, log.completed_at[row.position.segment]):

@@ -114,8 +114,12 @@ class KeyedLog:
         return {row.record.key: row for row in self.completed}
 
     def obsolete(self) -> list[Row]:
-        """Return the visible records that compaction must remove in the end: superseded values, and tombstones."""
+        """Return the visible records that compaction must remove in the end: superseded values, and tombstones.
+
+        The last record is never among them.
+        """
         newest, keyed = self.newest(), (row for row in self.visible() if row.record.key is not None)
+        keyed = (row for row in keyed if row.offset < len(self.completed) - 1)
         return [row for row in keyed if row.record.value is None or newest[row.record.key] != row]
 
     @property

@@ -21,14 +21,24 @@ class Choice:
     """The segments that may be compacted now, given the compaction policy and how far subscribers have read."""
 
     def __init__(
-        self, segments: Sequence[SegmentMetadata], policy: CompactionPolicy, now_ms: int, unread: DLSN | None
+        self,
+        segments: Sequence[SegmentMetadata],
+        policy: CompactionPolicy,
+        now_ms: int,
+        unread: DLSN | None,
+        final_tombstone: int | None = None,
     ) -> None:
-        """Choose the segments to compact, stopping before `unread`, the slowest subscriber's position."""
+        """Choose the segments to compact, stopping before `unread`, the slowest subscriber's position.
+
+        `final_tombstone` is the number of the segment with the stream's last record, if that is a tombstone. It stays
+        until a later record exists, because some Kafka clients never reach the end of a log that ends in a gap.
+        """
+        self.final_tombstone = final_tombstone
         self._policy = policy
         self._now_ms = now_ms
         completed = retained(list(takewhile(lambda each: each.completed, segments)))
         read = list(takewhile(lambda each: unread is None or each.end <= unread, completed))
-        self._held = any(each.cleaned is None or each.cleaned.tombstones for each in completed[len(read) :])
+        self._held = any(each.cleaned is None or self._removable(each) for each in completed[len(read) :])
         self.clean = list(takewhile(lambda each: each.cleaned is not None, read))
         self.dirty = list(takewhile(lambda each: self._min_lag_left(each) <= 0, read[len(self.clean) :]))
         self._recent = read[len(self.clean) + len(self.dirty) :]
@@ -57,8 +67,11 @@ class Choice:
             return math.inf
         return self._policy.max_lag - self._age(self.dirty[0], self.dirty[0].first_txid)
 
+    def _removable(self, segment: SegmentMetadata) -> bool:
+        return segment.cleaned is not None and segment.cleaned.tombstones > (segment.number == self.final_tombstone)
+
     def _tombstones_left(self, segment: SegmentMetadata) -> float:
-        if segment.cleaned is None or not segment.cleaned.tombstones:
+        if segment.cleaned is None or not self._removable(segment):
             return math.inf
         return self._policy.delete_retention - (self._now_ms - segment.cleaned.time_ms) / 1000
 

@@ -15,7 +15,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -25,10 +25,13 @@ from ...metadata.walking import gather_bounded
 from ..clock import Reading
 from ..compaction_policy import CompactionPolicy
 from ..context import NamespaceContext
+from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
 from ..names.logs import LogRecords
 from ..reading.history import History
+from ..reading.queries import last_record
+from ..reading.segment_list import retained
 from ..retention import paging
 from ..retention.policies import LAST_GRACE
 from ..retention.truncation import Truncation
@@ -158,7 +161,21 @@ class Compactor:
         return waiting
 
     async def _choose(self, policy: CompactionPolicy) -> Choice:
-        return Choice(await self._history.segments(), policy, self._earliest_ms(), await self._truncation.unread())
+        segments, unread = await self._history.segments(), await self._truncation.unread()
+        return Choice(segments, policy, self._earliest_ms(), unread, await self._final_tombstone(segments))
+
+    async def _final_tombstone(self, segments: Sequence[SegmentMetadata]) -> int | None:
+        """Return the number of the clean segment whose last record is a tombstone that no record follows, if any."""
+        for segment in reversed(retained(segments)):
+            if not segment.completed:
+                continue
+            if segment.stored_records and (segment.cleaned is None or not segment.cleaned.tombstones):
+                return None
+            if segment.stored_records:
+                with suppress(StreamEmptyError):
+                    last = await last_record(self._history.store, self._history.catalog)
+                    return segment.number if last.position < segment.end and is_tombstone(last.payload) else None
+        return None
 
     async def _size(self, segment: SegmentMetadata) -> tuple[int, int]:
         return segment.number, await self._context.ledgers.size_of(segment)
@@ -258,6 +275,7 @@ class Compactor:
         obsolete = not (segment.stored_records or has_state or segment.stored_ledger_id is None)
         if not (count or expired or obsolete):
             return segment if cleaned == segment.cleaned else replace(segment, cleaned=cleaned)
+        final = segment.stored_records - 1 if number == choice.final_tombstone else None
         async with AsyncExitStack() as opened:
 
             async def create() -> LedgerWriter:
@@ -269,8 +287,8 @@ class Compactor:
                     async for block in blocks:
                         wanted = superseded.survivors(segment, block)
                         if expired:
-                            pairs = zip(wanted, block.records.payloads, strict=True)
-                            wanted = [kept and not is_tombstone(payload) for kept, payload in pairs]
+                            rows = enumerate(zip(wanted, block.records.payloads, strict=True), block.before)
+                            wanted = [kept and (at == final or not is_tombstone(data)) for at, (kept, data) in rows]
                         await writer.add(block, wanted)
             await writer.finish(await source.producer_state(segment) if has_state else ())
         cleaned = Cleaned(cleaned.time_ms, writer.tombstones, writer.bytes)
