@@ -2,7 +2,8 @@
 
 While the other replicas are down, it must not deny an entry, forget a fence or a master key, or delete a live record.
 That must hold after garbage collection and a restart too. Once they are up, a scrub and the refill must restore every
-entry. If it refuses to start, the remedy in its message must work.
+entry. A lost or truncated entry log must be refilled without a scrub or a read.
+If it refuses to start, the remedy in its message must work.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ import shutil
 import time
 from contextlib import asynccontextmanager
 
+from bookkeeper.bookie.repair.validation import ids_only
 from bookkeeper.errors import BookKeeperError, DigestMismatchError
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.availability import decode_availability
@@ -58,6 +60,8 @@ async def _run(case, ledgers, patience):
         await until(lambda: not collector.forced or bookie.ending, "garbage collection ends")
     if gone := stored - _stored_records(machine.home, ledgers):
         raise Loss(f"deleted {len(gone)} live records, such as {min(gone)}")
+    if case.kind == "entry-log" and case.damage.startswith(("delete", "truncate")):
+        await _refills_unread(machine, patience)
     bookie = await machine.start(localConsistencyCheckOnStartup=True)
     async with _serving(bookie) as client:
         deadline = time.monotonic() + patience
@@ -69,6 +73,17 @@ async def _run(case, ledgers, patience):
         assert outcome == SERVED, f"false alarm: {outcome}"
         assert not list(machine.home.rglob("*.damaged")), "false alarm: an index was rebuilt"
     return outcome
+
+
+async def _refills_unread(machine, patience):
+    machine.peers_up.set()
+    bookie = await machine.start()
+    async with _serving(bookie):
+        deadline = time.monotonic() + patience
+        for ledger_id in bookie.storage.ledgers():
+            while (await bookie.storage.examine(ledger_id, 0, 10_000, ids_only)).damage:
+                assert time.monotonic() < deadline, f"not refilled without a read within {patience:g} s"
+                await asyncio.sleep(0.05)
 
 
 @asynccontextmanager

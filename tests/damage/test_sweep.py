@@ -30,6 +30,7 @@ SAMPLE = {
     "Db stopped entry-log .*: zero the sector at 0": SERVED,
     "Db killed cookie .*: truncate to 0": REFUSED,
     "Sorted killed wal .*: delete": REFILLED,
+    "Db stopped entry-log .*: delete": REPAIRED,
     "Sorted killed entry-log .*/0.log: delete": REPAIRED,
     "Sorted killed index-file .*/0.idx: bad sector at 0": SERVED,
     "Sorted killed index-file .*/0.idx: bad sector at 4096": SERVED,

@@ -2,6 +2,10 @@
 
 Damaged entries wait in a queue, which a background task works through in rounds. Each round opens a client and tries
 every entry once, with a growing pause between rounds that repair nothing. None starts while the bookie is read-only.
+An entry that keeps failing stays queued, because its other replicas may come back. Reads and the scrubber report
+entries, and `log_checks` finds their neighbours.
+
+A report proves nothing, as the disk may only have stalled. An entry is replaced only if it still cannot be read.
 
 A copy is written to a new location, and the damaged record becomes garbage. The write bypasses the journal, so the
 entry counts as repaired only after a flush.
@@ -12,10 +16,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from ...config import ServerConfiguration
-from ...errors import BookKeeperError, FatalBookieError, NoSuchLedger
+from ...errors import BookKeeperError, CorruptMetadata, FatalBookieError, NoSuchLedger
 from ...metadata.api import LedgerStore
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime, TaskScope
@@ -24,6 +29,7 @@ from ...types import BookieId
 from ..log_rate import LogRate
 from ..stats import ScrubStats
 from ..storage.storage import LedgerStorage
+from .log_checks import LogChecks
 from .peers import OpenPeers, Peers
 from .queue import RepairQueue
 from .restore import COPIES, Restorer
@@ -34,6 +40,9 @@ log.addFilter(LogRate())
 
 BACKOFF = Backoff(1.0, 60.0)
 """The first and the longest pause, in seconds, before failed repairs are retried. The pause grows exponentially."""
+
+FLUSH_ENTRIES = 64 * COPIES
+"""The most entries of a ledger that are replaced between two flushes."""
 
 
 class RepairContext(NamedTuple):
@@ -68,6 +77,12 @@ class Repairer:
         self._restorer = Restorer(context.storage)
         self._work: asyncio.Task[None] | None = None
         self._round_over = asyncio.Event()
+        self._has_new = asyncio.Event()
+        for partition in context.storage.directories if self.enabled else ():
+            checks = LogChecks(
+                runtime, context.bookie_id, context.storage, partition, context.store, self.report_waiting
+            )
+            checks.start(scope)
 
     # --- the queue ---
 
@@ -76,14 +91,21 @@ class Repairer:
         """Whether damaged entries are repaired. That takes `open_peers` and a positive `localRepairQueueSize`."""
         return self._open_peers is not None and self._config.localRepairQueueSize > 0
 
+    def damaged_ledgers(self) -> list[int]:
+        """The ledgers with entries that await repair, ascending."""
+        return self._queue.ledger_ids()
+
     def report(self, ledger_id: int, entry_id: int) -> None:
         """Queue a damaged entry. If the queue is full, drop it: a later read or scrub will find it again."""
         if not self.enabled or self._scope.closed:
             return
+        only_deferred = self._queue.only_deferred
         if not self._queue.add(ledger_id, entry_id):
             self._context.stats.repairsLeftOut += 1
         elif self._work is None or self._work.done():
             self._work = self._scope.spawn(self._until_empty(), name="repair")
+        elif only_deferred and not self._queue.only_deferred:
+            self._has_new.set()
 
     async def report_waiting(self, ledger_id: int, entry_id: int) -> None:
         """Queue a damaged entry for repair. Unlike `report`, wait while the queue is full."""
@@ -99,13 +121,16 @@ class Repairer:
         pauses = Pauses(BACKOFF)
         while self._queue:
             repaired = self._context.stats.entriesRepaired
+            self._has_new.clear()
             if self._context.may_write():
                 await self._round()
                 self._round_over.set()
             if self._context.stats.entriesRepaired > repaired:
                 pauses.reset()
             if self._queue:
-                await asyncio.sleep(pauses.next())
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_new.wait(), pauses.next())
+                    pauses.reset()  # a new entry does not inherit the pause of deferred ones
 
     async def _round(self) -> None:
         assert self._open_peers is not None
@@ -125,7 +150,7 @@ class Repairer:
     def _failed(self, ledger_id: int, entry_id: int, error: BaseException) -> None:
         if self._queue.failed(ledger_id, entry_id):
             self._context.stats.entriesNotRepaired += 1
-            log.error("entry %d of ledger %d is damaged and cannot be repaired: %s", entry_id, ledger_id, error)
+            log.error("entry %d of ledger %d is damaged and cannot be repaired yet: %s", entry_id, ledger_id, error)
 
     # --- one ledger ---
 
@@ -140,14 +165,21 @@ class Repairer:
             for entry_id in entry_ids:
                 self._queue.done(ledger_id, entry_id)
             return
-        for start in range(0, len(entry_ids), COPIES):
-            together = entry_ids[start : start + COPIES]
-            results = await asyncio.gather(
-                *(self._repair_entry(peers, metadata, entry_id) for entry_id in together), return_exceptions=True
-            )
+        except CorruptMetadata as error:  # must not fail the other ledgers of the round
+            for entry_id in entry_ids:
+                self._failed(ledger_id, entry_id, error)
+            return
+        for start in range(0, len(entry_ids), FLUSH_ENTRIES):
+            together = entry_ids[start : start + FLUSH_ENTRIES]
+            results: list[bool | BaseException] = []
+            while len(results) < len(together) and self._context.may_write():
+                part = together[len(results) : len(results) + COPIES]
+                results += await asyncio.gather(
+                    *(self._repair_entry(peers, metadata, entry_id) for entry_id in part), return_exceptions=True
+                )
             if any(result is True for result in results):
                 await self._context.storage.flush()
-            for entry_id, result in zip(together, results, strict=True):
+            for entry_id, result in zip(together, results, strict=False):
                 self._settle(ledger_id, entry_id, result)
 
     def _settle(self, ledger_id: int, entry_id: int, result: bool | BaseException) -> None:

@@ -259,6 +259,7 @@ class Flusher:
         self.writer.forget(log_id)
         with _fatal(f"cannot sync {directory}", on_no_space=lambda: None):
             self._files.fsync_dir(directory)
+        self.writer.removed.add([range(log_id, log_id + 1)])
 
     def truncate_log(self, log_id: int, end: int, generation: int) -> None:
         """Truncate a closed log at `end`, a record boundary past all indexed records. Raises like `confirm_index`.

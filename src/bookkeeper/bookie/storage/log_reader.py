@@ -42,6 +42,8 @@ class LogReader:
         self.locations = locations
         self.open_logs: Opened = {}
         """The cache of open entry logs, in order of opening. An evicted file closes when its last reader drops it."""
+        self.suspects: set[int] = set()
+        """The logs in which a read has failed. Reader threads add to it, and the event loop empties it."""
         self._files = files
         self._path = path
         self._writer = writer
@@ -85,6 +87,7 @@ class LogReader:
                 log = self.open(location, opened)
             except FileNotFoundError:
                 if location == missing:
+                    self.suspects.add(log_id)
                     raise CorruptStorageError(
                         f"{self._path}: entry log {log_id:x} is missing, but the index locates ledger {ledger_id} "
                         f"entry {entry_id} in it"
@@ -94,7 +97,11 @@ class LogReader:
             settled = self._writer.settled(log_id)
             if settled is None:
                 settled = fmt.MAX_OFFSET if log.sealed else 0
-            records = read_records(log.file, location, ledger_id, entry_id, limits, window)
+            try:
+                records = read_records(log.file, location, ledger_id, entry_id, limits, window, self.suspects.add)
+            except (CorruptStorageError, OSError):
+                self.suspects.add(log_id)
+                raise
             return self._indexed_prefix(location, ledger_id, records, settled, rewritten)
         return None
 

@@ -15,10 +15,10 @@ from __future__ import annotations
 import asyncio
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import merge
-from itertools import pairwise, takewhile
+from itertools import islice, pairwise, takewhile
 
 from ...errors import BookieError, CorruptStorageError, LimboError, NoEntryError
 from ...histogram import Histogram
@@ -26,8 +26,9 @@ from ...protocol.stripe import Stripe
 from ...runtime import Runtime, Workers
 from ..stats import OpStats
 from .caches import Caches
+from .compaction import take_inventory
 from .entry_log import format as fmt
-from .entry_log.reader import FIRST_READ, MAX_ENTRY_ID, ReadLimits, Records
+from .entry_log.reader import FIRST_READ, MAX_ENTRY_ID, LogScan, ReadLimits, Records
 from .entry_log.writer import EntryLogWriter
 from .flusher import DirectoryOptions
 from .index.api import StorageIndex
@@ -58,6 +59,9 @@ READ_ENDS = 8
 
 LIST_CHUNK = 8192
 """The number of entry ids that `list_entries` merges between two releases of the GIL, in under a millisecond."""
+
+SEARCH_STEP = 4096
+"""The number of index entries that `entries_in` reads in one job."""
 
 LAST_ENTRY = -1
 
@@ -105,7 +109,10 @@ class PartitionReader:
         self.read_ahead_sizes = Histogram()
         """The number of entries in each read-ahead."""
         self.on_damage: Callable[[int, int], None] = _no_listener
-        """Called with the ledger id and entry id when a read finds a damaged entry."""
+        """Called with the ledger id and entry id when an entry cannot be read. The cause may be temporary."""
+        self.on_suspect_log: Callable[[int], None] = _no_listener
+        """Called with the id of an entry log in which a read has failed."""
+        self.removed_logs = writer.removed
 
     def forget_log(self, log_id: int) -> None:
         """Drop a deleted log from the open logs. Its file closes when the last reader is done."""
@@ -191,6 +198,7 @@ class PartitionReader:
         if missing:
             with self.log_reads.timed(self._runtime.now):
                 read = await self._scattered.read(ledger_id, missing, max_bytes)
+            self._report_suspects()
         found.update(zip(missing, read, strict=False))
         if None in read:
             await self._last_indexed(ledger_id)  # lets later reads beyond the end skip the index
@@ -198,7 +206,7 @@ class PartitionReader:
         outcome: list[bytes | Exception] = []
         for entry_id in takewhile(lambda entry_id: entry_id not in late, entry_ids):
             entry = found[entry_id]
-            if isinstance(entry, CorruptStorageError):
+            if isinstance(entry, CorruptStorageError | OSError):
                 self.on_damage(ledger_id, entry_id)
             outcome.append(self._absent(ledger_id, entry_id) if entry is None else entry)
         self._note_read(ledger, entry_ids[0], entry_ids[len(outcome) - 1] + 1)
@@ -308,6 +316,63 @@ class PartitionReader:
         damage = [item for item in found.damage if all(buffer.get(item.entry_id) is None for buffer in written)]
         return found._replace(damage=damage)
 
+    def _report_suspects(self) -> None:
+        while self._logs.suspects:
+            self.on_suspect_log(self._logs.suspects.pop())
+
+    async def truncated_logs(self) -> list[int]:
+        """The closed entry logs that are shorter than their header says, or whose header cannot be read."""
+
+        def is_truncated(log_id: int) -> bool:
+            try:
+                with self._runtime.files.open(self._writer.logs.path(log_id)) as file:
+                    return not file.size() or LogScan(file, log_id).truncated
+            except FileNotFoundError:
+                return False  # deleted since the listing
+            except (CorruptStorageError, OSError):
+                return True
+
+        log_ids = self.removed_logs.present
+        return [log_id for log_id in log_ids if await self._readers.submit(is_truncated, log_id)]
+
+    async def ledgers_in(self, log_ids: Iterable[int]) -> Collection[int]:
+        """The ledgers that may have entries in these entry logs: all, if a log cannot tell."""
+
+        def listed(log_id: int) -> Collection[int] | None:
+            try:
+                path = self._writer.logs.path(log_id)
+                found = take_inventory(self._runtime.files, path, log_id, self._runtime.give_way)
+            except (CorruptStorageError, OSError):
+                return None
+            return found.sizes if found.proven else None
+
+        ledger_ids: set[int] = set()
+        for log_id in log_ids:
+            if (found := await self._readers.submit(listed, log_id)) is None:
+                return list(self._index.ledgers)
+            ledger_ids.update(found)
+        return ledger_ids
+
+    async def entries_in(
+        self, ledger_id: int, first: int, logs: Callable[[int], bool]
+    ) -> tuple[dict[int, int], int | None]:
+        """Search a part of a ledger's index, from id `first` on, for entries in the logs whose id passes `logs`.
+
+        Returns the log id by ascending entry id, and the id at which to continue (None at the end). Raises
+        `CorruptStorageError`, `OSError`.
+        """
+
+        def search() -> tuple[dict[int, int], int | None]:
+            places = list(islice(self._locations.places(ledger_id, first), SEARCH_STEP))
+            self._runtime.give_way()
+            wanted = set(filter(logs, {fmt.log_of(location) for _, location in places}))
+            found = {entry_id: fmt.log_of(at) for entry_id, at in places if wanted and fmt.log_of(at) in wanted}
+            return found, places[-1][0] + 1 if len(places) == SEARCH_STEP else None
+
+        if ledger_id not in self._index.ledgers or ledger_id in self._deleted:
+            return {}, None
+        return await self._readers.submit(search)
+
     async def entry_exists(self, ledger_id: int, entry_id: int) -> bool:
         ledger = self._index.ledgers.get(ledger_id)
         if ledger is None:
@@ -376,10 +441,11 @@ class PartitionReader:
             ledger.entry_bytes = len(records.raw) // records.entries
             ledger.read_together = 2 * len(records.raw) > min(FIRST_READ, limits.max_bytes)
             return records
-        except CorruptStorageError:
+        except (CorruptStorageError, OSError):
             self.on_damage(ledger_id, first)
             raise
         finally:
+            self._report_suspects()
             loading.done.set_result(None)
             if self._loading.get(ledger_id) is loading:
                 del self._loading[ledger_id]
@@ -428,8 +494,8 @@ def _initial_read_size(ledger: Ledger, entry_id: int, count: int) -> int:
     return min(window, count * ledger.entry_bytes * 9 // 8) if ledger.entry_bytes else window
 
 
-def _no_listener(ledger_id: int, entry_id: int) -> None:
-    """Ignore a damaged entry. This is the default for `PartitionReader.on_damage`."""
+def _no_listener(*ids: int) -> None:
+    """Ignore a report of damage."""
 
 
 def _is_beyond_end(ledger: Ledger, entry_id: int) -> bool:

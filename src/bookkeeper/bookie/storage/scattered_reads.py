@@ -205,4 +205,8 @@ def _read(logs: LogReader, opened: Opened, key: Key, location: int) -> bytes | N
     except FileNotFoundError:  # compaction may have moved the entry since it was looked up
         moved = logs.read({}, *key)
         return None if moved is None else moved.raw[fmt.SIZE_WORD :]
-    return read_record(log.file, location, *key)
+    try:
+        return read_record(log.file, location, *key, logs.suspects.add)
+    except (CorruptStorageError, OSError):
+        logs.suspects.add(fmt.log_of(location))
+        raise

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.repair import repairer as repairer_module
 from bookkeeper.bookie.repair import scrubber as scrubber_module
-from bookkeeper.bookie.repair.queue import ATTEMPTS, RepairQueue
+from bookkeeper.bookie.repair.queue import ATTEMPTS, DEFERRED_PER_ROUND, RepairQueue
 from bookkeeper.bookie.repair.repairer import RepairContext, Repairer
 from bookkeeper.bookie.repair.scrubber import Scrubber, scrubbing_enabled
 from bookkeeper.bookie.repair.validation import belongs, verifier_for
@@ -33,6 +33,7 @@ from bookkeeper.runtime.tasks import TaskScope
 from bookkeeper.runtime.waiting.backoff import Backoff
 from bookkeeper.types import BookieId, DigestType
 from tests.support.bookie import DIGEST, KEY, METADATA_URI, PASSWORD, bookie_config, init_cluster
+from tests.support.waiting import until
 
 B = [BookieId(f"b{number}:3181") for number in range(4)]
 ME = B[0]
@@ -93,13 +94,25 @@ def test_the_queue_has_each_entry_once_and_no_more_than_its_limit() -> None:
     assert queue.add(9, 9)
 
 
-def test_the_queue_gives_an_entry_up_after_its_attempts() -> None:
-    queue = RepairQueue(3)
+def test_the_queue_keeps_an_entry_that_keeps_failing_until_its_place_is_needed() -> None:
+    queue = RepairQueue(1)
     queue.add(1, 1)
     assert [queue.failed(1, 1) for _ in range(ATTEMPTS)] == [False] * (ATTEMPTS - 1) + [True]
-    assert len(queue) == 0
-    queue.add(1, 1)  # found again: from the beginning
     assert not queue.failed(1, 1)
+    assert queue.by_ledger() == [(1, [1])]
+    assert queue.add(2, 2)
+    assert queue.by_ledger() == [(2, [2])]
+
+
+def test_deferred_entries_are_tried_in_turn() -> None:
+    queue = RepairQueue(1000)
+    for entry_id in range(DEFERRED_PER_ROUND + 1):
+        queue.add(1, entry_id)
+        for _ in range(ATTEMPTS):
+            queue.failed(1, entry_id)
+    assert queue.by_ledger() == [(1, list(range(DEFERRED_PER_ROUND)))]
+    queue.failed(1, 0)
+    assert queue.by_ledger() == [(1, list(range(1, DEFERRED_PER_ROUND + 1)))]
 
 
 # --- mending ------------------------------------------------------------------------------------------------------
@@ -175,9 +188,11 @@ class Rig:
         self._log.write_bytes(content)
 
     async def settled(self) -> None:
-        """Nothing waits any more."""
-        while self.repairer._work is not None and not self.repairer._work.done():
-            await asyncio.wait([self.repairer._work], timeout=30)
+        """Wait until every queued entry is repaired or deferred."""
+        await until(lambda: self.repairer._queue.only_deferred, "the repairs end")
+
+    async def repaired(self) -> None:
+        await until(lambda: not self.repairer.damaged_ledgers(), "the deferred entries are repaired")
 
     async def scrub(self) -> None:
         await self.scrubber.once()
@@ -264,10 +279,10 @@ async def test_an_invalid_copy_is_never_written(tmp_path: Path, caplog: pytest.L
             await r.scrub()
         assert await r.damaged(1) == [2]
         assert (r.stats.entriesRepaired, r.stats.entriesNotRepaired) == (1, 1)
-        assert r.peers.fetched.count((1, 2)) == ATTEMPTS
-        assert "entry 2 of ledger 1 is damaged and cannot be repaired: the fetched copy" in caplog.text
+        assert r.peers.fetched.count((1, 2)) >= ATTEMPTS
+        assert "entry 2 of ledger 1 is damaged and cannot be repaired yet: the fetched copy" in caplog.text
         r.peers.bad.clear()
-        await r.scrub()  # it is found again
+        await r.repaired()
         assert await r.damaged(1) == []
 
 
@@ -329,6 +344,7 @@ async def test_without_the_metadata_store_damage_is_reported_but_not_repaired(
         assert (r.stats.detectedScrubErrors, r.stats.entriesRepaired, r.stats.entriesNotRepaired) == (1, 0, 1)
         assert r.peers.fetched == []
         await r.scrub()
+        await r.repaired()
         assert await r.damaged(1) == []
 
 

@@ -3,7 +3,8 @@
 A read by location raises `CorruptStorageError` unless it finds the entry that the index expects (spec safety BI-10,
 BI-16). It also reads ahead while the log holds the same ledger's entries in ascending order, so little is wasted on a
 scattered ledger. Gaps in the ids are normal, because of striping. The caller must check those extra records against the
-index, unless they are known to be durably indexed (`EntryLogWriter.settled`).
+index, unless they are known to be durably indexed (`EntryLogWriter.settled`). A bad sector beyond the requested record
+only ends the read-ahead.
 
 A scan should end at the offset in a sealed log's header, or else at the end of the file. If it stops earlier it sets
 `LogScan.torn`, because an unreadable remainder must not pass for an empty one when a log is to be deleted (safety
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ....errors import CorruptStorageError
@@ -89,8 +90,22 @@ class Records(NamedTuple):
         return raw[offsets[row] : offsets[end]], end - row
 
 
+OnError = Callable[[int], None]
+"""Called with the log id when a disk read fails, even if the requested record turns out to be readable."""
+
+
+def _ignore(log_id: int) -> None:
+    """The default `OnError`."""
+
+
 def read_records(
-    file: File, location: int, ledger_id: int, entry_id: int, limits: ReadLimits, window: int = FIRST_READ
+    file: File,
+    location: int,
+    ledger_id: int,
+    entry_id: int,
+    limits: ReadLimits,
+    window: int = FIRST_READ,
+    on_error: OnError = _ignore,
 ) -> Records:
     """Read the record at a location, and those of later entries that are stored right after it.
 
@@ -99,7 +114,11 @@ def read_records(
     """
     offset = fmt.offset_of(location) - fmt.SIZE_WORD
     window = max(min(window, limits.max_bytes), FIRST_READ)
-    raw = file.pread(window, offset)
+    try:
+        raw = file.pread(window, offset)
+    except OSError:
+        on_error(fmt.log_of(location))
+        raw, limits = file.pread(_HEAD, offset), ONE_RECORD
     ended = len(raw) < window
     size = _check_first(file, raw, offset, ledger_id, entry_id)
     end = size + fmt.SIZE_WORD
@@ -111,18 +130,26 @@ def read_records(
     while _walk(raw, ledger_id, offsets, ids, limits) and not ended and len(raw) < limits.max_bytes:
         expected = offsets[-1] * (limits.last_id + 1 - entry_id) // (ids[-1] + 1 - entry_id) + SINGLE_READ
         wanted = min(max(expected, len(raw) * 5 // 4), GROWTH * len(raw), limits.max_bytes) - len(raw)
-        more = file.pread(wanted, offset + len(raw))
+        try:
+            more = file.pread(wanted, offset + len(raw))
+        except OSError:
+            on_error(fmt.log_of(location))
+            break
         ended = len(more) < wanted
         raw += more
     packed_ids = range(entry_id, ids[-1] + 1) if ids[-1] - entry_id == len(ids) - 1 else array("q", ids)
     return Records(raw[: offsets[-1]], array("I", offsets), packed_ids)
 
 
-def read_record(file: File, location: int, ledger_id: int, entry_id: int) -> bytes:
+def read_record(file: File, location: int, ledger_id: int, entry_id: int, on_error: OnError = _ignore) -> bytes:
     """Read the entry at an entry log location, without read-ahead. Raises `OSError`, or `CorruptStorageError` if the
     location does not hold that entry."""
     offset = fmt.offset_of(location) - fmt.SIZE_WORD
-    raw = file.pread(SINGLE_READ, offset)
+    try:
+        raw = file.pread(SINGLE_READ, offset)
+    except OSError:
+        on_error(fmt.log_of(location))
+        raw = file.pread(_HEAD, offset)
     end = _check_first(file, raw, offset, ledger_id, entry_id) + fmt.SIZE_WORD
     if end > len(raw):
         raw += file.pread(end - len(raw), offset + len(raw))
@@ -223,6 +250,11 @@ class LogScan:
     @property
     def sealed(self) -> bool:
         return self.header.map_offset > 0
+
+    @property
+    def truncated(self) -> bool:
+        """Whether the file ends before records that its header vouches for. Needs no scan."""
+        return self._size < max(self.header.map_offset, self.header.extent.length if self.header.extent else 0)
 
     @property
     def complete(self) -> bool:

@@ -30,6 +30,7 @@ from ..packing import encode_records, fit, locate
 from . import format as fmt
 from .directories import LogDirectories, emptiest
 from .directories import list_logs as list_logs
+from .removed import RemovedLogs
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,8 @@ class EntryLogWriter:
         self._files = files
         self._limit = size_limit
         self._last_id = max(last_log_id(files, path) for path in self.logs.paths)
+        present = [log_id for path in self.logs.paths for log_id in list_logs(files, path)]
+        self.removed = RemovedLogs(files, directory, present, self._last_id)
         self._file: File | None = None
         self._log_id: int | None = None
         self._pieces: list[bytes] = []  # appended, not yet written

@@ -23,7 +23,7 @@ deletes it again.
 When disks fill up (`Pressure`), passes run every few seconds and compact immediately, in steps that need almost no free
 space (`stepwise`). The current log is closed when it is mostly garbage, since no write may come to fill it.
 
-A failure ends the pass or skips one log, and the next pass retries.
+A failure ends the pass or skips one log, and the next pass retries. A log that cannot be read is reported for repair.
 """
 
 from __future__ import annotations
@@ -32,18 +32,19 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError, CorruptStorageError
-from ....runtime import Runtime, TaskScope
+from ....runtime import NO_SPACE, Runtime, TaskScope
 from ....runtime.waiting.rate_limit import RateLimit
 from ...stats import OpStats
 from ..compaction import BATCH_BYTES, BATCH_ENTRIES, LiveEntries
 from ..index.api import IndexDamagedError
 from ..index.ledger_data import ALL_ENTRIES
 from ..partition import Partition
+from .by_index import move_by_index
 from .hours import CompactionHours
 from .ledgers import LedgerCollector
 from .pointers import LogPointers
@@ -65,7 +66,7 @@ URGENT_PAUSE_FACTOR = 10
 """When disk space is low, a pass that frees nothing is followed by a pause this many times as long as the pass (at most
 `gcWaitTime`). This limits the load on the metadata store."""
 
-UPGRADE_RETRY_SECONDS = 600.0
+UPGRADE_RETRY_SECONDS = 60.0
 
 INDEX_ENTRY_COST_BYTES = 64
 """Reading one index entry costs about as much as scanning this many bytes of an entry log. The collector uses this
@@ -392,8 +393,10 @@ class GarbageCollector:
             try:
                 sizes, proven, scanned = await self._worker.submit(directory.inventory, log_id)
             except (CorruptStorageError, OSError) as error:
-                self._kept[number][log_id] = None
+                if isinstance(error, CorruptStorageError):  # a read error may be temporary
+                    self._kept[number][log_id] = None
                 uses.pop(log_id, None)
+                directory.reads.on_suspect_log(log_id)
                 log.error("%s is kept, because it cannot be read: %s", directory.log_path(log_id), error)
                 return None
             use = uses[log_id] = use or _LogUsage(sum(sizes.values()), sizes, proven)
@@ -516,6 +519,7 @@ class GarbageCollector:
                 use.count_live(sizes)
         except (CorruptStorageError, OSError) as error:
             log.warning("cannot scan %s for unused entries: %s", directory.log_path(log_id), error)
+            directory.reads.on_suspect_log(log_id)
 
     async def _find_superseded(self, directory: Partition, log_id: int, use: _LogUsage, threshold: float) -> bool:
         """Scan a log for old copies of overwritten entries, and count them as garbage. Returns whether it scanned: it
@@ -539,6 +543,7 @@ class GarbageCollector:
             use.superseded = await self._worker.submit(directory.superseded_sizes, log_id, spans)
         except (CorruptStorageError, OSError) as error:
             log.warning("cannot scan %s for superseded entries: %s", directory.log_path(log_id), error)
+            directory.reads.on_suspect_log(log_id)
             return False
         use.scanned_after = flushes
         use.orphans_counted = False  # the new figures leave them out
@@ -576,9 +581,26 @@ class GarbageCollector:
             self._keep(number, directory, log_id, str(error))
         except OSError as error:
             log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
+            if error.errno not in NO_SPACE:
+                await self._compact_unreadable(number, directory, log_id, move)
         finally:
             if stepwise:
                 uses.pop(log_id, None)  # what is left is measured again
+
+    async def _compact_unreadable(
+        self, number: int, directory: Partition, log_id: int, move: Callable[[LiveEntries], Awaitable[None]]
+    ) -> None:
+        """Report a log whose scan has failed, and compact it through the index if its live entries fit."""
+        directory.reads.on_suspect_log(log_id)
+        use, generation = self._uses[number].get(log_id), directory.index_generation
+        if use is None or 2 * use.live > await directory.movable_bytes():
+            return
+        try:
+            await move_by_index(self._runtime.files, directory, self._worker, log_id, move)
+            if not await self._count_pointers(number, log_id):
+                await self._delete(number, directory, log_id, generation)
+        except (CorruptStorageError, OSError) as error:
+            log.warning("%s is kept for now: %s", directory.log_path(log_id), error)
 
     def _batch_limits(self) -> tuple[float, float]:
         """The maximum size of a compaction batch, as (entries, bytes). Writing a batch delays journal syncs, so batches
@@ -598,8 +620,15 @@ class GarbageCollector:
         except IndexDamagedError as error:
             log.warning("%s is kept for now: %s", directory.log_path(log_id), error)
             return
-        except (CorruptStorageError, OSError) as error:
+        except CorruptStorageError as error:
             self._keep(number, directory, log_id, str(error))
+            return
+        except OSError as error:
+            log.warning("%s: cannot scan it, so asking the index: %s", directory.log_path(log_id), error)
+            if await self._count_pointers(number, log_id):
+                directory.reads.on_suspect_log(log_id)
+            else:
+                await self._delete(number, directory, log_id, generation)
             return
         if not check.complete and (pointers := await self._count_pointers(number, log_id)):
             self._keep(number, directory, log_id, f"{pointers} index entries point to missing records")
@@ -621,4 +650,5 @@ class GarbageCollector:
     def _keep(self, number: int, directory: Partition, log_id: int, why: str) -> None:
         self._kept[number][log_id] = None
         self._uses[number].pop(log_id, None)
+        directory.reads.on_suspect_log(log_id)
         log.error("%s is damaged and kept: %s", directory.log_path(log_id), why)

@@ -273,7 +273,7 @@ async def test_a_damaged_log_does_not_keep_others_from_being_collected(tmp_path:
         await check(storage, 4, range(100))
 
 
-async def test_an_unreadable_sector_does_not_keep_other_logs_from_being_compacted(
+async def test_an_unreadable_sector_does_not_keep_logs_from_being_compacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path, logSizeLimit=LOGS) as storage:
@@ -296,7 +296,8 @@ async def test_an_unreadable_sector_does_not_keep_other_logs_from_being_compacte
         with monkeypatch.context() as patch:
             patch.setattr(type(file), "pread", fail_in_one_log)
             await collect(storage, tmp_path)
-        assert closed & set(logs(tmp_path)) == {int(Path(failed[0]).stem, 16)}
+        assert failed
+        assert not closed & set(logs(tmp_path)), "the sector holds only garbage"
         await check(storage, 0, range(100))
 
 
