@@ -466,8 +466,8 @@ class ServerConfiguration(StoreSettings):
     """Seconds after which a sync that has not returned makes the bookie read-only; 0: never. A ledger disk does so only
     once the write cache is full. Not a Java key."""
     diskFailurePolicy: Literal["continue", "exit"] = "continue"
-    """`continue`: reopen a failed disk when it works again, or else substitute it; be read-only while a journal fails.
-    `exit`: exit with code 5. Not a Java key."""
+    """`continue`: reopen a failed disk when it works again, or else substitute it if other bookies can refill it; be
+    read-only while a journal fails. `exit`: exit with code 5. Not a Java key."""
     diskFailureTimeoutSec: int = Field(120, gt=0)
     """Seconds after which a disk that hangs or keeps returning errors counts as failed. Not a Java key."""
     diskCheckInterval: int = Field(10000, gt=0)

@@ -71,6 +71,10 @@ class Disk:
         if self._path.is_mount():
             await _run("umount", self._path)
 
+    async def remount(self):
+        await self.unmount()
+        await self._mount_image()
+
     def wipe(self):
         shutil.rmtree(self.data)
 

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from bookkeeper.bookie.storage.engines import ENGINES
 from tests.support.programs import require
 
 from .process import REPOSITORY
@@ -57,6 +58,14 @@ def test_failing_and_slow_syncs():
 def test_disk_outages_end_without_an_operator():
     """LV-9."""
     survives("--transient", "journal_outage", "storage_outage", "pause_ledger_disks")
+
+
+@needs_mounts
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_long_shared_outage_of_filled_disks_ends_without_an_operator(engine):
+    command = [sys.executable, "-m", "tests.chaos.shared_outage", engine]
+    done = subprocess.run(command, cwd=REPOSITORY, text=True, capture_output=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_emptied_bookies():

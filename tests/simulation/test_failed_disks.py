@@ -13,6 +13,7 @@ from bookkeeper.simulation.faults.data_loss import FAIL_DISK
 from bookkeeper.simulation.runner import run_seed
 from bookkeeper.simulation.workloads.options import Options
 from tests.support.scale import scaled
+from tests.support.substitutes import substitute_regardless
 
 from .scenario import play, refused
 
@@ -89,7 +90,9 @@ def test_only_the_ledgers_of_the_failed_disk_are_fenced():
     play(scenario, settings=SETTINGS)
 
 
-def test_the_only_replica_is_never_denied_and_the_journal_returns_what_it_has():
+def test_the_only_replica_is_never_denied_and_the_journal_returns_what_it_has(monkeypatch):
+    substitute_regardless(monkeypatch)
+
     async def scenario(s):
         writers = await three_writers(s, ensemble=1, write=1, ack=1)
         await s.on("b1", s.cluster.bookies["b1"].parts.checkpointer.flush())

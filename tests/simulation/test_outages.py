@@ -9,7 +9,7 @@ from bookkeeper.autorecovery.rebalancing.inventory import read_bookies
 from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.bookie.repair.status import refilling_bookies
-from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
+from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.records.ledgers import ledger_key
 from bookkeeper.metadata.records.store import Topic
@@ -141,66 +141,6 @@ def test_nothing_is_substituted_while_the_mounts_are_swapped(engine):
         assert not [path for path in disk.directories if "substitute" in path]
 
     play(scenario, bookies=1, settings=IMPATIENT | {"ledgerStorageClass": engine})
-
-
-@pytest.mark.parametrize("engine", ENGINES)
-def test_substituted_disks_supply_the_entries_that_no_bookie_has(engine):
-    async def scenario(s):
-        writers = await written(s)
-        for name in BOOKIES:
-            s.tap.promises[name].lose(s.tap.promises.values())
-        await s.append(writers[2])  # only in the journals
-        await s.append(writers[3])
-        with_logs = [root for root in ("/ledgers2", "/ledgers1") if logs(disks(s)[0], root)]
-        await outage(s, with_logs[:1], 20)
-        assert all(s.cluster.bookies[name].substitutes and s.cluster.in_limbo(name) for name in BOOKIES)
-        await recovered(s, writers if engine == DB else writers[:2])
-        await asyncio.sleep(40)
-        for name in BOOKIES:
-            storage = s.cluster.bookies[name].storage
-            held = [len(await s.on(name, storage.held_entries(each.id))) for each in writers]
-            assert held == [5, 5, 6, 6] if engine == DB else held[:2] == [5, 5]
-            assert s.cluster.in_limbo(name) == (engine != DB)
-
-    play(scenario, settings=IMPATIENT | {"ledgerStorageClass": engine})
-
-
-def logs(disk, root):
-    return [path for path in disk.names if path.startswith(f"{root}/current") and path.endswith(".log")]
-
-
-@pytest.mark.parametrize("damage", ["none", "lost log", "flipped bit", "rolled back", "lost index", "second loss"])
-def test_an_open_ledger_leaves_limbo_only_if_its_former_disk_lacks_nothing(damage):
-    async def scenario(s):
-        (disk,) = disks(s)
-        (writer,) = (each for each in (await written(s, ensemble=1, write=1, ack=1))[2:] if each.id % 2)
-        snapshot = disk.snapshot(["/ledgers2"])
-        await s.append(writer, 2)
-        await asyncio.sleep(7)
-        s.tap.promises["b1"].lose(s.tap.promises.values())
-
-        def harm():
-            s.cluster.machine("b1").kill()
-            path = logs(disk, "/ledgers2")[-1]
-            if damage == "lost log":
-                disk.lose_file(path)
-            elif damage == "flipped bit":
-                disk.flip_bit(path, disk.names[path].seen.rindex(b"\6\6\6"))
-            elif damage == "rolled back":
-                disk.roll_back(snapshot)
-            elif damage == "lost index":
-                del disk.stores["/ledgers2/current/locations"]
-            elif damage == "second loss":
-                disk.lose_file("/journal/current/LABEL")
-
-        await outage(s, ["/ledgers2"], 10, harm)
-        assert await s.cluster.start_bookie("b1")
-        await asyncio.sleep(20)
-        assert s.cluster.bookies["b1"].storage.is_limbo(writer.id) == (damage != "none")
-        if damage == "none":
-            await recovered(s, [writer])
-
-    play(scenario, bookies=1, settings=IMPATIENT)
 
 
 def test_paused_ledger_disks_stop_writers_only_when_the_caches_are_full():

@@ -131,7 +131,7 @@ class Unrecoverable:
             if bookie in self._gone:
                 raise IllegalOpError(f"{bookie} is running, so it is not gone; name a disk as BOOKIE:DIRECTORY")
             if named := {each for each in self._gone if each.startswith(f"{bookie}:")}:
-                known = await self._disks_in_use(bookie) | _disks(bookie, health.get(bookie, Health()).substitutes)
+                known = await self._disks_in_use(bookie) | _disks(bookie, health.get(bookie, Health()).unread)
                 if named - known:
                     raise IllegalOpError(f"there is no disk {min(named - known)}, only {', '.join(sorted(known))}")
 
@@ -193,7 +193,7 @@ class Unrecoverable:
         return found
 
     async def _doubts(self, bookie: BookieId, health: Health | None, survivors: Survivors) -> AsyncGenerator[str, None]:
-        for root in health.substitutes if health else ():
+        for root in health.unread if health else ():
             if f"{bookie}:{root}".rstrip("/") not in self._gone:
                 yield (
                     f"the disk {root} of {bookie} may hold entries: run `bookkeeper shell restore-disk {root}` there, "

@@ -9,8 +9,9 @@ sent to a bookie that would reject it (spec item G20). If entries may have been 
 limbo before serving and refilled in the background (`repair`).
 
 A failure of the storage or a disk, or the loss of the bookie id to another process, stops the bookie. After a disk
-error it may be `restartable`: its successor waits for the disk, and replaces the directories that keep failing
-(`node.substitutes`). A failed journal makes it read-only until the disk works again, and `restartable` then.
+error it may be `restartable`: its successor waits for the disk, and replaces the directories that keep failing if
+other bookies can refill them (`node.substitutes`). It is also `restartable` when such a disk returns
+(`returned_disks`). A failed journal makes it read-only until the disk works again, and `restartable` then.
 
 `wait_stopped` returns in bounded time even if a disk call hangs. In that case `hangs` is set and the caller must exit
 the process, which is as safe as a crash.
@@ -58,7 +59,7 @@ from .parts import Parts, build
 from .reclaim import SpaceReclaimer
 from .reconfiguration import follow_settings
 from .repair.aliases import Aliases
-from .repair.former_disks import FormerDisk, forget_replacements, record_replacement
+from .repair.former_disks import forget_replacements, record_replacement
 from .repair.lost_files import damaged_indexes, emptied_directories, reconcile_indexes
 from .repair.missed import MissedEntries
 from .repair.peers import OpenPeers
@@ -67,7 +68,9 @@ from .repair.refill import run_refill
 from .repair.repairer import RepairContext, Repairer
 from .repair.scrubber import Scrubber, scrubbing_enabled
 from .repair.status import announce_refill
+from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
+from .returned_disks import ReturnedDisks, take_back
 from .server.connection import Connection
 from .server.service import RequestService
 from .shutdown import Shutdown, is_explained
@@ -129,8 +132,10 @@ class Bookie:
         self._disk_failures: DiskFailures | None = None
         self.substitutes: Substitutes = {}
         self._replaced: dict[str, str] = {}  # the substitutes of this start, each with the directory before it
-        self._runtime = runtime
-        self._config = config
+        self._returned_disks: ReturnedDisks | None = None
+        self._returned: str | None = None  # the substituted directory that the successor takes back
+        self._taking_back = predecessor and predecessor._returned
+        self._runtime, self._config = runtime, config
         self._given_driver = driver
         assert open_peers is not None or not config.dataIntegrityChecking, "dataIntegrityChecking needs open_peers"
         self._open_peers = open_peers
@@ -147,6 +152,7 @@ class Bookie:
         self._stopping: asyncio.Task[None] | None = None
         self._ended: asyncio.Future[ExitCode] | None = None
         self._unrestored: list[int] = []
+        self._repairer: Repairer | None = None
         self.settings: LiveSettings = LiveSettings(config, predecessor.settings if predecessor else None)
         self.tls_contexts: list[TlsContext] = []
         """The TLS contexts whose certificate expiry `health` reports."""
@@ -204,15 +210,19 @@ class Bookie:
 
     def health(self) -> Health:
         parts = self.parts
+        damaged = self._repairer.damaged_ledgers() if self._repairer else []
         return Health(
             registrations=parts.state.registrations,
             stalled=parts.stalls.stalled,
             substitutes=self.substitutes,
+            old_files=self._returned_disks.old_files if self._returned_disks else {},
             failed_journals=parts.state.failed_journals,
             without_inodes=parts.disks.without_inodes,
             certificates=expiries(self.tls_contexts),
             unrestored_count=len(self._unrestored),
             unrestored=self._unrestored[:LISTED_LEDGERS],
+            damaged_count=len(damaged),
+            damaged=damaged[:LISTED_LEDGERS],
             changed_settings=self.settings.changed,
             read_only_by="setting" if self._config.forceReadOnlyBookie else "operator" if parts.state.manual else "",
         )
@@ -236,7 +246,7 @@ class Bookie:
 
     @property
     def restartable(self) -> bool:
-        """Whether a disk error stopped the bookie, and it may be restarted in this process."""
+        """Whether a disk's error or return stopped the bookie, and it may be restarted in this process."""
         return self._restartable and self._life.phase is Phase.ENDED and not self.hangs
 
     @property
@@ -271,6 +281,7 @@ class Bookie:
             await parts.generations.advance()
             await parts.store_guard.start()
             parts.scope.spawn(parts.store_guard.run(), name="store guard")
+            self._returned_disks = ReturnedDisks(self._runtime, self._config, parts, self.substitutes)
             self._runtime.settle_memory()  # slow with many ledgers, so do it before clients are waiting
             self._serve(parts, reclaimer)
             self._life.enter(Phase.REGISTERING)
@@ -288,6 +299,7 @@ class Bookie:
             self._disk_failures.start()
             self._start_refill(parts)
             self._start_repair(parts)
+            self._returned_disks.start(lambda: self._unrestored, self._restart_on)
             follow_settings(self._runtime, self.settings, parts)
         except BaseException as error:
             disk_is_gone = bool(self._restarts) and isinstance(error, DirectoryError)
@@ -312,8 +324,11 @@ class Bookie:
         identity = await identify(runtime, config)
         self._introduce(identity)
         warn(config)
+        if self._taking_back:
+            await take_back(runtime, config, driver, identity.bookie_id, self._taking_back)
+        allows = SubstitutionCheck(runtime, driver, identity.bookie_id).allows
         self.substitutes, self._replaced = await substitutes.resolve(
-            runtime, config, driver, identity.bookie_id, were_mounted=bool(self._restarts)
+            runtime, config, driver, identity.bookie_id, allows, were_mounted=bool(self._restarts)
         )
         for root, path in self.substitutes.items():
             log.warning("%s is out of use, and %s replaces it: see 'Failing disks' in docs/failures.md", root, path)
@@ -470,7 +485,7 @@ class Bookie:
             lost, confined = lost + self._may_lose(), None
         disk_lost = self._stamp is not None or dirty.FILES in lost
         if not parts.generations.ran_last:  # 0.2.0 keeps these records through a later loss
-            forget_replacements(files, self.substitutes.values())
+            forget_replacements(files, ledger_dirs)
         if lost or disk_lost:
             fences = disk_lost or dirty.FENCES in lost
             aliases = Aliases(self._runtime, parts.driver.discovery, parts.identity.host, self.port)
@@ -515,11 +530,8 @@ class Bookie:
             lambda: not parts.state.read_only,
             parts.stats.scrubber,
         )
-        repairer = Repairer(self._runtime, self._config, context, self._open_peers, parts.scope)
+        repairer = self._repairer = Repairer(self._runtime, self._config, context, self._open_peers, parts.scope)
         parts.storage.set_damage_listener(repairer.report)
-        for root, substitute in self.substitutes.items():
-            former = FormerDisk(self._runtime, context, root, substitute)
-            parts.scope.spawn(former.run(lambda: self._unrestored), name="former disk")
         if scrubbing_enabled(self._config):
             scrubber = Scrubber(self._runtime, self._config, context, repairer)
             self.settings.follow(scrubber.reconfigure)
@@ -599,6 +611,13 @@ class Bookie:
             log.warning("the journal's disk works again: stopping to reopen it")
             self._restartable = True
             self._life.failure = error
+            self._end_with(ExitCode.BOOKIE_EXCEPTION, orderly=True)
+
+    def _restart_on(self, root: str) -> None:
+        """Stop cleanly, so that a successor takes the substituted directory `root` back."""
+        if self._life.exit_code is None and self._disk_failures is not None and self._disk_failures.may_take_back():
+            log.warning("%s works again: stopping to take it back", root)
+            self._restartable, self._returned = True, root
             self._end_with(ExitCode.BOOKIE_EXCEPTION, orderly=True)
 
     def _end_with(self, code: ExitCode, *, orderly: bool) -> None:

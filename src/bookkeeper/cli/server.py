@@ -216,7 +216,7 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
                 code = await _run(runtime, server, config, on_autorecovery, stop)
             if stop.is_set() or not server.restartable:
                 break
-            log.warning("restarting in this process after a disk error")
+            log.warning("restarting in this process because of a disk")
             server = Bookie(runtime, config, open_peers=_open_peers, predecessor=server)
     except (BookKeeperError, OSError) as error:
         code = server.exit_code_of(error)

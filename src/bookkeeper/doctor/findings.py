@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
-from ..bookie.node.disk_report import OTHER, DiskReport
+from ..bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
 from ..client.placement.usage import capacities
 from ..metadata.restores import UNREPORTED_REMEDY, HoldStatus
 from ..types import is_loopback
@@ -29,6 +29,8 @@ UNBALANCED = 0.2
 """The difference in usage between two bookies that is reported, as a fraction of their capacity."""
 
 LIST_LOSSES = "If that is impossible, `bookkeeper losses` shows what would be lost"
+
+RESTORE_DISK = "bookkeeper shell restore-disk DIRECTORY"
 
 NEEDED = 3
 """Bookies that a new ledger wants by default."""
@@ -136,8 +138,10 @@ def unrestored(picture: Picture) -> Finding | None:
     if disks := _failed_disks(picture):
         steps.append(
             f"the failed disks of {disks} may still hold them: make each readable at its old path, and the bookie "
-            "copies from it. If this stays, stop the bookie and run `bookkeeper shell restore-disk DIRECTORY`"
+            f"copies from it. If this stays, stop the bookie and run `{RESTORE_DISK}`"
         )
+    if folders := _old_files(picture):
+        steps.append(f"{folders} may hold them: keep that, stop the bookie and run `{RESTORE_DISK}`")
     return Finding(
         "entries-lost",
         Severity.DANGER,
@@ -397,7 +401,10 @@ def _failed_disks(picture: Picture) -> str:
 def disk_failed(picture: Picture) -> Finding | None:
     if not (disks := _failed_disks(picture)):
         return None
-    advice = "stop the bookie, and run `bookkeeper shell restore-disk DIRECTORY` with the repaired disk mounted there"
+    advice = (
+        "a bookie that gave up a disk by itself also takes it back when it works again. Otherwise stop the bookie, "
+        f"and run `{RESTORE_DISK}` with the repaired disk mounted there"
+    )
     if picture.refilling:
         advice += ". Keep its files: they may have the only copy of some entries"
     else:
@@ -407,6 +414,45 @@ def disk_failed(picture: Picture) -> Finding | None:
         Severity.WARNING,
         f"running without a disk: {disks}",
         advice,
+    )
+
+
+def _old_files(picture: Picture) -> str:
+    return ", ".join(
+        f"{folder} of {bookie}"
+        for bookie, health in sorted(picture.health.items())
+        for root, folders in health.old_files.items()
+        for folder in folders
+        if root not in health.substitutes
+    )
+
+
+def old_files(picture: Picture) -> Finding | None:
+    if not (folders := _old_files(picture)):
+        return None
+    return Finding(
+        "old-files",
+        Severity.WARNING,
+        f"files from before a disk failure may still hold entries: {folders}",
+        "the bookie deletes them once no ledger can need them. If they stay, stop it and run "
+        f"`{RESTORE_DISK}`. What is left then is damaged: delete it only when this is the only finding",
+    )
+
+
+def disk_waiting(picture: Picture) -> Finding | None:
+    found = [
+        f"{bookie} waits for {root}, and cannot do without it because {reason}"
+        for bookie, reasons in sorted(picture.waiting.items())
+        for root, reason in reasons.items()
+    ]
+    if not found:
+        return None
+    return Finding(
+        "disk-waiting",
+        Severity.WARNING,
+        "; ".join(found),
+        "make the disk work again, and the bookie starts by itself with all its data. If the disk is lost for good, "
+        "follow 'Replace a disk' in docs/failures.md",
     )
 
 
@@ -470,6 +516,8 @@ def _disk_contents(bookie: str, disk: DiskReport) -> str:
 def _disk_remedy(disk: DiskReport) -> str:
     if 2 * disk.contents.get(OTHER, 0) > disk.total - disk.free:
         return "remove files that are not the bookie's"
+    if disk.contents.get(OLD_FILES, 0) > disk.free:
+        return "keep the files from before a disk failure: they may have the only copy of some entries"
     if disk.kinds == ["journal"]:
         return "never delete journal files: they go once the ledger disks have space for their entries"
     return "add a disk with `bookkeeper shell expand-storage`, or delete ledgers"
@@ -652,6 +700,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     unrecoverable,
     corrupt,
     unrestored,
+    disk_waiting,
     disk_stalled,
     journal_failed,
     silent,
@@ -668,6 +717,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     strangers,
     slow,
     disk_failed,
+    old_files,
     disk_full,
     out_of_inodes,
     read_only,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
-from ..bookie.node.disk_report import read_reports
+from ..bookie.node.disk_report import read_reports, read_waiting
 from ..bookie.node.health import read_health
 from ..bookie.repair.status import refilling_bookies
 from ..client.client import BookKeeper
@@ -51,6 +51,7 @@ async def look_at_cluster(runtime: Runtime, driver: MetadataDriver, client: Book
     picture.bookies = await _ask_bookies(runtime, client, picture.writable | picture.read_only)
     picture.disks = await read_reports(driver, picture.bookies, picture.now_ms)
     picture.health = await read_health(driver, picture.bookies)
+    picture.waiting = await read_waiting(driver, picture.gone, picture.now_ms)
     picture.auditor = await driver.auditor.current()
     picture.repair_enabled = await driver.underreplication.is_enabled()
     with suppress(NotInitialized):  # no auditor has run yet

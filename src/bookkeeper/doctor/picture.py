@@ -114,6 +114,8 @@ class Picture:
     """Their disks that are full or almost full. Java bookies report none."""
     health: dict[BookieId, Health] = field(default_factory=dict)
     """What they report about themselves. Java bookies report nothing."""
+    waiting: dict[BookieId, dict[str, str]] = field(default_factory=dict)
+    """For each bookie that is down because it waits for a disk: why each failed directory is not substituted."""
     auditor: BookieId | None = None
     repair_enabled: bool = True
     delay: int = 0

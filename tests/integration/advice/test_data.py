@@ -2,10 +2,13 @@
 
 import json
 import re
+import shutil
 
 import pytest
 
 import bookkeeper
+from bookkeeper.bookie.repair import former_disks
+from bookkeeper.bookie.repair.salvage import Salvage
 from bookkeeper.bookie.storage.gc import store_guard
 from bookkeeper.doctor import findings
 
@@ -40,6 +43,33 @@ async def test_a_failed_disk_is_read_before_anything_is_given_up(op):
     await op.cured("disk-failed", "bookie-refilling", "marked")
 
 
+@follows("old-files")
+async def test_old_files_that_the_bookie_cannot_place_are_read_by_a_command(op, monkeypatch):
+    monkeypatch.setattr(former_disks, "CHECK_SECONDS", 0.1)
+    node, disk = await without_a_disk(op)
+    await node.stop()
+    (op.root / "away").rename(disk)
+    shutil.rmtree(disk / "current/locations")
+    with monkeypatch.context() as patch:
+        patch.setattr(Salvage, "drain", interrupted)
+        await op.run("shell restore-disk", disk, "--conf", node.conf, code=1)
+    await node.start()
+    await op.advice("entries-lost")
+    advice = await op.advice("old-files")
+    assert f"the disk {disk} of {node.id} may hold entries" in " ".join((await op.run("losses", code=1)).output.split())
+    await node.stop()
+    await advice.run("shell restore-disk", "--conf", node.conf, DIRECTORY=disk)
+    await node.start()
+    await op.gone("old-files")
+    await op.advice("entries-lost")
+    await op.run("losses --all --apply")
+    await op.cured("bookie-refilling", "marked")
+
+
+async def interrupted(*_, **__):
+    raise OSError("interrupted")
+
+
 @follows("disk-failed")
 async def test_a_disk_that_was_declared_gone_still_returns_its_entries(op):
     node, disk = await without_a_disk(op)
@@ -54,7 +84,7 @@ async def test_a_disk_that_was_declared_gone_still_returns_its_entries(op):
     await node.stop()
     (op.root / "away").rename(disk)
     said = (await advice.run("shell restore-disk", "--conf", node.conf, DIRECTORY=disk)).output
-    assert f"also has entries of ledgers {emptied['ledger']}," in said
+    assert f"ledgers {emptied['ledger']} were closed without some of them" in said
     await node.start()
     op.ledgers.remove(emptied["ledger"])
     await op.cured()

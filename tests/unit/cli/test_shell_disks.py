@@ -13,8 +13,7 @@ import pytest
 import bookkeeper
 from bookkeeper import peers
 from bookkeeper.bookie.bookie import Bookie
-from bookkeeper.bookie.node import stalls, substitutes
-from bookkeeper.bookie.offline import relocation
+from bookkeeper.bookie.node import copying, stalls, substitutes
 from bookkeeper.bookie.repair import handover
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.bookie.storage.entry_log.reader import LogScan
@@ -25,6 +24,7 @@ from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.cli import command, findings
+from tests.support.substitutes import substitute_regardless
 from tests.support.waiting import until
 
 ENTRIES = [b"%d" % number * 500 for number in range(20)]
@@ -94,7 +94,8 @@ async def host(tmp_path, engine, names):
 
 
 @ENGINES
-async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path):
+async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path, monkeypatch):
+    substitute_regardless(monkeypatch, temporary=False)
     disk, away = host.disks[1], tmp_path / "away"
     async with host.bookie() as first:
         disk.rename(away)
@@ -116,7 +117,8 @@ async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path):
         path.with_name(f"{log_id + 0x100:x}.log").write_bytes(path.read_bytes())  # as after an interrupted compaction
     assert lost > 0
     assert f"recovered {lost} entries" in (await host.shell("restore-disk", disk)).output
-    assert "recovered 0 " in (await host.shell("restore-disk", disk)).output
+    assert "recovered" not in (await host.shell("restore-disk", disk)).output
+    assert [path.name for path in disk.iterdir()] == ["current"]
     assert not list(tmp_path.glob("*/substitute-*"))
     await host.check()
 
@@ -199,18 +201,18 @@ async def test_a_hanging_disk_fails_only_its_own_reads_and_hands_them_over(host,
 async def test_no_command_or_bookie_changes_the_files_while_a_disk_is_moved(host, monkeypatch):
     disk = host.disks[0]
     await host.shell("remove-disk", disk)
-    copying, proceed, copy_file = threading.Event(), threading.Event(), relocation.copy_file
+    begun, proceed, copy_file = threading.Event(), threading.Event(), copying.copy_file
 
     def paused(*arguments):
-        if not copying.is_set():
-            copying.set()
+        if not begun.is_set():
+            begun.set()
             proceed.wait()
         copy_file(*arguments)
 
-    monkeypatch.setattr(relocation, "copy_file", paused)
+    monkeypatch.setattr(copying, "copy_file", paused)
     first = asyncio.create_task(host.shell("restore-disk", disk))
     try:
-        await until(copying.is_set)
+        await until(begun.is_set)
         for words in (
             ("restore-disk", disk),
             ("remove-disk", disk),

@@ -121,6 +121,8 @@ CASES: dict[str, tuple[Picture, Severity]] = {
     "entries-lost": (replace(SOUND, health={A: Health(unrestored_count=1, unrestored=[4])}), Severity.DANGER),
     "disk-stalled": (replace(SOUND, health={A: Health(stalled=["/journal"])}), Severity.DANGER),
     "disk-failed": (replace(SOUND, health={A: Health(substitutes={"/d1": "/d2/substitute"})}), Severity.WARNING),
+    "old-files": (replace(SOUND, health={A: Health(old_files={"/d1": ["/d1/before-failure-1"]})}), Severity.WARNING),
+    "disk-waiting": (replace(SOUND, waiting={D: {"/d1": "it holds about 9 MB"}}), Severity.WARNING),
     "journal-failed": (replace(SOUND, health={A: Health(failed_journals=["/journal"])}), Severity.DANGER),
     "settings-changed": (replace(SOUND, health={A: Health(changed_settings={"gcWaitTime": "1"})}), Severity.NOTE),
     "out-of-inodes": (replace(SOUND, health={A: Health(without_inodes=["/data"])}), Severity.WARNING),

@@ -7,8 +7,9 @@ import errno
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
-from ...runtime import NO_SPACE, Files, Runtime
+from ...runtime import NO_SPACE, Files, Runtime, Workers
 from ..file_names import LABEL_FILE, NEXT_VERSION_FILE, VERSION_FILE, current
 
 log = logging.getLogger(__name__)
@@ -56,8 +57,21 @@ def probe(files: Files, root: str) -> None:
             raise
 
 
+class Probes(NamedTuple):
+    """What one call of `find_failed` leaves for the next."""
+
+    reasons: dict[str, str]
+    threads: dict[str, Workers]
+
+
 async def find_failed(
-    runtime: Runtime, roots: Sequence[str], timeout: float | None, *, were_mounted: bool, retry: bool = False
+    runtime: Runtime,
+    roots: Sequence[str],
+    timeout: float | None,
+    *,
+    were_mounted: bool,
+    retry: bool = False,
+    earlier: Probes | None = None,
 ) -> dict[str, str]:
     """Test the disks of the directories `roots` in parallel. Returns the reason for each directory that has failed.
 
@@ -65,24 +79,27 @@ async def find_failed(
 
     A missing cookie counts as a failure only if the disks `were_mounted` a moment ago, as in a restart after a disk
     error. Otherwise the disk may simply not be mounted yet, which the cookie check at startup reports.
+
+    Pass the same `earlier` to repeated calls, so that a failure is logged once and a hung disk occupies one thread.
     """
-    reasons: dict[str, str] = {}
+    reasons, threads = earlier or Probes({}, {})
 
     async def test(root: str) -> None:
-        needed = 1
+        needed = GOOD_PROBES if root in reasons else 1
         while needed:
-            worker = runtime.workers("disk-probe")
+            worker = threads[root] = threads.get(root) or runtime.workers("disk-probe")
             reason = await worker.submit(_diagnose, runtime.files, root, were_mounted or root in reasons)
-            await worker.close()  # not after a timeout, because closing waits for the disk
+            await threads.pop(root).close()  # not after a timeout, because closing waits for the disk
             if reason is not None:
                 if retry and root not in reasons:
-                    log.warning("waiting for the disk of %s, for up to diskFailureTimeoutSec: %s", root, reason)
+                    log.warning("waiting for the disk of %s: %s", root, reason)
                 reasons[root] = reason
                 if not retry:
                     return
             if needed := needed - 1 if reason is None else GOOD_PROBES:
                 await asyncio.sleep(RETRY_SECONDS)
         working.add(root)
+        reasons.pop(root, None)
 
     working: set[str] = set()
     with suppress(TimeoutError):

@@ -27,6 +27,8 @@ class Health:
     """The directories whose disk hangs: a sync has exceeded `diskStallTimeoutSec`."""
     substitutes: dict[str, str] = field(default_factory=dict)
     """Maps each configured directory that has failed to the directory that replaces it."""
+    old_files: dict[str, list[str]] = field(default_factory=dict)
+    """Maps configured directories to their folders outside the storage that may still hold entries (`old_files`)."""
     failed_journals: list[str] = field(default_factory=list)
     without_inodes: list[str] = field(default_factory=list)
     certificates: dict[str, int] = field(default_factory=dict)
@@ -34,10 +36,18 @@ class Health:
     unrestored_count: int = 0
     unrestored: list[int] = field(default_factory=list)
     """Ids of ledgers that keep failing to be restored from other bookies; at most `LISTED_LEDGERS`."""
+    damaged_count: int = 0
+    damaged: list[int] = field(default_factory=list)
+    """Ids of ledgers with unreadable entries that await repair; at most `LISTED_LEDGERS`."""
     changed_settings: dict[str, str] = field(default_factory=dict)
     """The settings whose values were changed at run time."""
     read_only_by: str = ""
     """Who made the bookie read-only on purpose: "setting", "operator" or nobody."""
+
+    @property
+    def unread(self) -> list[str]:
+        """The configured directories that may hold entries which the bookie does not serve."""
+        return sorted({*self.substitutes, *self.old_files})
 
     def encode(self) -> bytes:
         return json.dumps({"v": FORMAT, **asdict(self)}).encode()

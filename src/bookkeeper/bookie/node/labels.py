@@ -47,7 +47,11 @@ def read_labels(files: Files, directories: Directories) -> Labels:
 
 
 def read_label(files: Files, root: str) -> Label | None:
-    path = f"{current(root)}/{LABEL_FILE}"
+    return label_in(files, current(root))
+
+
+def label_in(files: Files, folder: str) -> Label | None:
+    path = f"{folder}/{LABEL_FILE}"
     if not files.exists(path):
         return None
     try:

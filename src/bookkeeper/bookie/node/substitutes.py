@@ -1,7 +1,8 @@
 """Runs a bookie without a failed disk (spec bookie-server §1.14).
 
 A *substitute* is a directory on one of the bookie's other disks that takes the place of a failed ledger or index
-directory. It starts empty, so its data is restored from other bookies as after a disk replacement, on any engine.
+directory. It starts empty, so its data is restored from other bookies as after a disk replacement, on any engine. One
+that the bookie made by itself has the empty file `TEMPORARY` beside `current`, and is given up when the disk returns.
 
 Only the cookies record a substitution. They list `<host>/substitute-<CRC-32 of the configured path>-<n>` instead of the
 configured directory. Java and earlier releases therefore refuse to start, rather than serve the outdated disk, until
@@ -15,8 +16,8 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from itertools import count
 from posixpath import basename
@@ -28,16 +29,23 @@ from ...metadata.api import MetadataDriver, Versioned
 from ...metadata.formats.cookie import Cookie, encode_cookie, encode_directories, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
-from ..file_names import NEXT_VERSION_FILE, SUBSTITUTE_PREFIX, VERSION_FILE, current
+from ..file_names import NEXT_VERSION_FILE, SUBSTITUTE_PREFIX, TEMPORARY_FILE, VERSION_FILE, current
 from . import dirty
 from .directories import Directories
-from .failures import DirectoryError, find_failed
+from .failures import DirectoryError, Probes, find_failed
+from .labels import read_label
 from .mounts import check_places
 
 log = logging.getLogger(__name__)
 
 Substitutes = dict[str, str]
 """Maps each failed or removed directory in the configuration to the path of the directory that replaces it."""
+
+Allows = Callable[[ServerConfiguration, Mapping[str, str], str, str], Awaitable[bool]]
+"""Decides whether failed directories may be substituted; see `repair.substitution.SubstitutionCheck.allows`."""
+
+RECHECK_SECONDS = 20.0
+"""How often a bookie that waits for a disk checks again whether it may substitute it."""
 
 
 def named_in(cookie: Cookie, config: ServerConfiguration) -> Substitutes:
@@ -88,12 +96,18 @@ class Resolved(NamedTuple):
 
 
 async def resolve(
-    runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, bookie_id: BookieId, *, were_mounted: bool
+    runtime: Runtime,
+    config: ServerConfiguration,
+    driver: MetadataDriver,
+    bookie_id: BookieId,
+    allows: Allows,
+    *,
+    were_mounted: bool,
 ) -> Resolved:
-    """At startup, wait up to `diskFailureTimeoutSec` for failed disks. Then replace each ledger or index directory that
-    still fails with an empty directory on a healthy disk.
+    """At startup, wait for failed disks. After `diskFailureTimeoutSec`, and as soon as `allows` agrees, replace each
+    ledger or index directory that still fails with an empty directory on a healthy disk.
 
-    Raises `DirectoryError` if a failed directory cannot be substituted; `InvalidCookieError`, `MetadataError`,
+    Raises `DirectoryError` if a failed directory can never be substituted; `InvalidCookieError`, `MetadataError`,
     `OSError`.
     """
     files, configured = runtime.files, Directories.of(config).data
@@ -104,20 +118,55 @@ async def resolve(
     before = applied(config, substitutes)
     directories = Directories.of(before)
     if config.diskFailurePolicy == "continue" and cookie_for(stored.value, before) == stored.value:
-        timeout = config.diskFailureTimeoutSec
-        failed = await find_failed(runtime, directories.all, timeout, were_mounted=were_mounted, retry=True)
-        for root in failed:
-            if root not in directories.data:
-                raise DirectoryError([root], f"journal directory {root} has failed ({failed[root]}): replace its disk")
-        working = [root for root in directories.all if root not in failed]
-        cookies = (_local_cookie(files, root) for root in working)
-        if failed and all(each is None or _same_bookie(each, stored.value) for each in cookies):
-            check_places(files, directories, working)  # or the wrong disk would count as failed
-            paths = {root: path for root in configured if (path := substitutes.get(root, root)) in failed}
-            after = await substitute(files, config, driver, stored, {root: failed[paths[root]] for root in paths})
-            return Resolved(after, {after[root]: path for root, path in paths.items()})
+        async with aclosing(_overdue(runtime, directories, config.diskFailureTimeoutSec, were_mounted)) as rounds:
+            refused = False
+            async for failed in rounds:
+                if not _others_are_in_place(files, directories, stored.value, failed):
+                    break
+                paths = {root: path for root in configured if (path := substitutes.get(root, root)) in failed}
+                reasons = {root: failed[path] for root, path in paths.items()}
+                unusable = {*paths, *substitutes}
+                host = min(_host(files, config, root, unusable, f"has failed ({reasons[root]})") for root in paths)
+                label = read_label(files, host)
+                allowed = await allows(before, failed, host, label.engine if label else "")
+                if allowed and not refused:  # peers that have just returned suggest that this disk is next
+                    after = await substitute(files, config, driver, stored, reasons, temporary=True)
+                    return Resolved(after, {after[root]: path for root, path in paths.items()})
+                refused = not allowed
     finish_switch(files, directories, stored.value)
     return Resolved(substitutes, {})
+
+
+async def _overdue(
+    runtime: Runtime, directories: Directories, timeout: float, were_mounted: bool
+) -> AsyncGenerator[dict[str, str], None]:
+    """Yield the directories that have failed for `timeout`, with their errors, at intervals until all of them work."""
+    overdue: dict[str, str] = {}
+    probes = Probes({}, {})
+    while True:
+        seconds = min(RECHECK_SECONDS, timeout) if overdue else timeout
+        failed = await find_failed(
+            runtime, directories.all, seconds, were_mounted=were_mounted, retry=True, earlier=probes
+        )
+        if not failed:
+            return
+        were_mounted = True
+        overdue = {} if overdue and failed.keys() - overdue.keys() else failed  # another has only just failed
+        if overdue:
+            yield overdue
+
+
+def _others_are_in_place(files: Files, directories: Directories, cookie: Cookie, failed: Mapping[str, str]) -> bool:
+    """Whether the working directories are this bookie's; otherwise the cookie check reports them. Raises
+    `DirectoryError` if a journal has failed, and `InvalidCookieError` if mounts are swapped."""
+    for root in failed:
+        if root not in directories.data:
+            raise DirectoryError([root], f"journal directory {root} has failed ({failed[root]}): replace its disk")
+    working = [root for root in directories.all if root not in failed]
+    if not all(each is None or same_bookie(each, cookie) for each in (_local_cookie(files, root) for root in working)):
+        return False
+    check_places(files, directories, working)  # or the wrong disk would count as failed
+    return True
 
 
 async def substitute(
@@ -126,6 +175,8 @@ async def substitute(
     driver: MetadataDriver,
     stored: Versioned[Cookie],
     reasons: Mapping[str, str],
+    *,
+    temporary: bool = False,
 ) -> Substitutes:
     """Replace the failed directories in `reasons` by empty ones, in one switch. Returns all replacements in use."""
     substitutes = named_in(stored.value, config)
@@ -135,6 +186,7 @@ async def substitute(
     for root, path in added.items():
         log.error("%s has failed (%s): continuing with %s in its place", root, reasons[root], path)
         create(files, path)
+        set_temporary(files, path, temporary)
     record_loss(files, after, added.values())
     await switch(files, driver, stored, after, added.values())
     return substitutes | added
@@ -142,6 +194,11 @@ async def substitute(
 
 def new_path(files: Files, config: ServerConfiguration, root: str, unusable: Collection[str], why: str) -> str:
     """Pick a path for `root`'s replacement, on the usable disk with the most free space. Raises `DirectoryError`."""
+    host = _host(files, config, root, unusable, why).rstrip("/")
+    return next(path for number in count(1) if not files.exists(path := f"{host}/{stem(root)}{number}"))
+
+
+def _host(files: Files, config: ServerConfiguration, root: str, unusable: Collection[str], why: str) -> str:
     directories = Directories.of(config)
     if root in directories.journal:
         raise DirectoryError([root], f"{root} {why}, but it also holds a journal: replace its disk")
@@ -149,8 +206,7 @@ def new_path(files: Files, config: ServerConfiguration, root: str, unusable: Col
     hosts = [each for each in candidates if each not in unusable and _local_cookie(files, each)]
     if not hosts:
         raise DirectoryError([root], f"{root} {why}, and no other directory can take its place: replace its disk")
-    host = max(hosts, key=lambda each: files.disk_usage(current(each)).usable).rstrip("/")
-    return next(path for number in count(1) if not files.exists(path := f"{host}/{stem(root)}{number}"))
+    return max(hosts, key=lambda each: files.disk_usage(current(each)).usable)
 
 
 def create(files: Files, path: str) -> None:
@@ -197,7 +253,7 @@ def finish_switch(files: Files, directories: Directories, cookie: Cookie) -> Non
     data = encode_cookie(cookie)
     for root in directories.all:
         local = _local_cookie(files, root)
-        if root in markers or (local is not None and _same_bookie(local, cookie)):
+        if root in markers or (local is not None and same_bookie(local, cookie)):
             files.write_atomically(f"{current(root)}/{VERSION_FILE}", data)
     for root in markers:
         files.unlink(f"{current(root)}/{NEXT_VERSION_FILE}")
@@ -208,17 +264,33 @@ def stem(root: str) -> str:
     return f"{SUBSTITUTE_PREFIX}{zlib.crc32(root.encode()):08x}-"
 
 
-def have_one_owner(files: Files, one: str, other: str) -> bool:
-    """Whether two directories have readable cookies of the same bookie. Blocks."""
-    first, second = _local_cookie(files, one), _local_cookie(files, other)
-    return first is not None and second is not None and _same_bookie(first, second)
+def set_temporary(files: Files, substitute: str, temporary: bool) -> None:
+    """Record whether the bookie gives up `substitute` by itself when the disk returns. Blocks."""
+    if temporary:
+        files.write_atomically(f"{substitute}/{TEMPORARY_FILE}", b"")
+    elif is_temporary(files, substitute):
+        files.unlink(f"{substitute}/{TEMPORARY_FILE}")
+        files.fsync_dir(substitute)
+
+
+def is_temporary(files: Files, substitute: str) -> bool:
+    return files.exists(f"{substitute}/{TEMPORARY_FILE}")
+
+
+def cookie_in(files: Files, folder: str) -> Cookie | None:
+    """The cookie in a folder such as `current`, even if it is not committed yet. None if none is readable. Blocks."""
+    return _read_cookie(files, f"{folder}/{VERSION_FILE}") or _read_cookie(files, f"{folder}/{NEXT_VERSION_FILE}")
 
 
 def _local_cookie(files: Files, root: str, name: str = VERSION_FILE) -> Cookie | None:
+    return _read_cookie(files, f"{current(root)}/{name}")
+
+
+def _read_cookie(files: Files, path: str) -> Cookie | None:
     with suppress(OSError, CorruptMetadata):
-        return parse_cookie(files.read_bytes(f"{current(root)}/{name}"))
+        return parse_cookie(files.read_bytes(path))
     return None
 
 
-def _same_bookie(one: Cookie, other: Cookie) -> bool:
+def same_bookie(one: Cookie, other: Cookie) -> bool:
     return (one.bookie_id, one.instance_id) == (other.bookie_id, other.instance_id)

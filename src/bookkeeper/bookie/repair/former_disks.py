@@ -1,15 +1,17 @@
-"""Copies lost entries from a substituted disk that can be read again (spec bookie-server §1.14).
+"""Takes a substituted disk back when it works again, and salvages old files (spec bookie-server §1.14).
 
-The substitute has newer entries and fences, so the former disk never comes back into use by itself. It only supplies
-entries that the refill cannot get from other bookies. Each is verified by its digest, and the disk is not written.
+The disk's old files are outdated: the substitute has newer entries and fences. So they only supply the entries that are
+missing, and shrink as they do (`salvage`). Once the disk has worked for `STEADY_SECONDS` and has space, the
+substitute's sealed logs are copied to it, and the bookie restarts to move the rest. A disk whose substitute is not
+`TEMPORARY` is never written, and is read only if the refill cannot complete some ledgers.
 
-That completes a closed ledger. An open one stays in limbo unless it provably lacks nothing, which needs all of these:
+Salvage completes a closed ledger. An open one stays in limbo until it is recovered, unless it provably lacks nothing:
 
-- The disk has DbLedgerStorage's index beside its logs, so that it lists what the last checkpoint made durable.
-- Its failure was the only loss: the journal was replayed whole into the substitute, which has lost nothing since. The
+- The old files have DbLedgerStorage's index beside the logs, so that it lists what the last checkpoint made durable.
+- Their failure was the only loss: the journal was replayed whole into the substitute, which has lost nothing since. The
   substitute's `REPLACES` file says so, as a JSON object with `"v": 1`, the former `"path"` and its `"generation"`.
-- The disk was not rolled back, records no loss, and does not have the ledger in limbo.
-- Every entry that its index lists is stored again.
+- They were not rolled back, record no loss, and do not have the ledger in limbo.
+- Every entry that their index lists is stored again.
 """
 
 from __future__ import annotations
@@ -17,36 +19,37 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing, suppress
+from posixpath import dirname
 from typing import NamedTuple
 
-from ...errors import BookKeeperError, CorruptMetadata, CorruptStorageError, FatalBookieError, NoSuchLedger
-from ...runtime import Files, Runtime
-from ..file_names import LEDGERS, LOCATIONS, REPLACES_FILE, SUBSTITUTE_PREFIX, current, log_name
-from ..node import dirty
-from ..node.labels import read_label
-from ..node.substitutes import have_one_owner
-from ..storage.entry_log.directories import list_logs
-from ..storage.entry_log.format import location_of
-from ..storage.entry_log.reader import LogScan
+from ...errors import (
+    BookKeeperError,
+    CorruptMetadata,
+    CorruptStorageError,
+    FatalBookieError,
+    NoLedgerError,
+    NoSuchLedger,
+)
+from ...metadata.api import MetadataDriver
+from ...metadata.formats.cookie import Cookie
+from ...runtime import Files, Runtime, Workers
+from ...types import BookieId
+from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current
+from ..node import copying, old_files
+from ..node.labels import label_in
+from ..node.substitutes import cookie_in, is_temporary
 from ..storage.index import ledger_data
 from ..storage.index.locations import LocationIndex
-from ..storage.verification import Verifier
-from .assignment import end_id
-from .repairer import RepairContext
-from .restore import Restorer
-from .validation import verifier_for
+from ..storage.storage import LedgerStorage
+from .salvage import READ_ONLY, Rules, Salvage, holds
 
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 3.0
-MAX_PAUSE_SECONDS = 60.0
-BATCH_BYTES = 1 << 20
-READ_ONLY = {"read_only": True, "must_exist": True}
-
-Entry = tuple[int, int, bytes]
+MAX_PAUSE_SECONDS = 30.0
+STEADY_SECONDS = 20.0
 
 
 def record_replacement(files: Files, substitute: str, former: str, generation: int) -> None:
@@ -63,159 +66,163 @@ def forget_replacements(files: Files, roots: Collection[str]) -> None:
             files.fsync_dir(current(root))
 
 
-class Wanted(NamedTuple):
-    """An incomplete ledger."""
+class Owner(NamedTuple):
+    """The bookie whose old files are salvaged."""
 
-    verify: Verifier
-    held: Sequence[int]
-    closed: bool
-    end: int
-    """The entries below this id are known to exist."""
-
-    def lacks(self, entry_id: int) -> bool:
-        place = bisect_left(self.held, entry_id)
-        return entry_id not in self.held[place : place + 1]
+    driver: MetadataDriver
+    storage: LedgerStorage
+    cookie: Cookie
+    substitutes: Mapping[str, str]
+    in_use: Collection[str]
+    generation: int
+    """A generation that all directories in use have reached. Only older folders are deleted, so that a directory in use
+    is safe even if the settings name it by another path."""
 
 
 class FormerDisk:
-    """The configured directory `root`, whose place `substitute` has taken."""
+    """The old files in the configured directory `root`, which may be substituted."""
 
-    def __init__(self, runtime: Runtime, context: RepairContext, root: str, substitute: str) -> None:
-        self._runtime, self._files = runtime, runtime.files
-        self._context, self._storage = context, context.storage
-        self._root, self._substitute = root, substitute
-        self._thread = runtime.workers("former-disk")
-        self._scanned: set[str] = set()  # the logs that a retry skips
+    def __init__(self, runtime: Runtime, owner: Owner, root: str, thread: Workers, rules: Rules) -> None:
+        self._runtime, self._files, self._thread = runtime, runtime.files, thread
+        self._owner, self._storage = owner, owner.storage
+        self._root, self._substitute = root, owner.substitutes.get(root)
+        self.salvage = Salvage(runtime, owner.driver, owner.storage, BookieId(owner.cookie.bookie_id), thread, rules)
+        self.unread: list[str] = [] if self._substitute else self._with_logs()
+        """The folders that may still hold entries. A substituted disk may have more than are known."""
 
-    async def run(self, unrestored: Callable[[], Sequence[int]]) -> None:
-        """Supply the `unrestored` ledgers whenever there are new ones and the disk responds. Runs until cancelled, and
-        then abandons its thread, which may hang. Raises `FatalBookieError`."""
-        asked: set[int] = set()
-        pause, done = CHECK_SECONDS, True
+    async def run(self, unrestored: Callable[[], Sequence[int]], take_back: Callable[[str], None]) -> None:
+        """Salvage until no old files are left, and call `take_back` when the bookie should restart on this disk. If
+        cancelled, it abandons its thread, which may hang. Raises `FatalBookieError`."""
+        temporary = self._substitute is not None and is_temporary(self._files, self._substitute)
+        writes = temporary or self._substitute is None
+        pause, failed_at = CHECK_SECONDS, self._runtime.now()
         while True:
             await asyncio.sleep(pause)
-            if not asked.issuperset(ledger_ids := unrestored()):
-                asked, done = set(ledger_ids), False
-                self._scanned.clear()
-            if done or not ledger_ids or not self._context.may_write():
-                continue
             try:
-                if await self._thread.submit(have_one_owner, self._files, self._root, self._substitute):
-                    await self._supply(ledger_ids)
-                    done = True
+                if not (writes or unrestored()) or not await self._thread.submit(self._is_present):
+                    pause, failed_at = CHECK_SECONDS, self._runtime.now()
+                    continue
+                pause = min(2 * pause, MAX_PAUSE_SECONDS)
+                logs = await self._prepare_move() if temporary else None  # first, because it tests the disk
+                if not await self.drain(delete=writes) and self._substitute is None:
+                    return await self._thread.close()
+                if logs is not None and self._runtime.now() - failed_at >= STEADY_SECONDS:
+                    await self._copy_ahead(logs)
+                    take_back(self._root)
             except FatalBookieError:
                 raise
             except (BookKeeperError, OSError) as error:
-                log.warning("cannot copy all lost entries from %s, will retry: %s", self._root, error)
-                pause = min(2 * pause, MAX_PAUSE_SECONDS)
+                log.warning("cannot finish with the old files in %s, will retry: %s", self._root, error)
+                pause, failed_at = min(2 * pause, MAX_PAUSE_SECONDS), self._runtime.now()
 
-    async def _supply(self, ledger_ids: Sequence[int]) -> None:
-        storage, restorer = self._storage, Restorer(self._storage)
-        batches = self._batches(await self._wanted(ledger_ids))
-        while (batch := await self._thread.submit(lambda: next(batches, None))) is not None:
-            for entry in batch:
-                await restorer.store(*entry)
+    async def drain(self, *, delete: bool, show: Callable[[str], None] = lambda _: None) -> list[str]:
+        """Salvage each folder once, and return those that may still hold entries. Raises `BookKeeperError`,
+        `OSError`."""
+        before = self.salvage.entries
+        for folder in await self._thread.submit(self._folders):
+            spare = delete and await self._thread.submit(self._is_superseded, folder)
+            await self.salvage.drain(folder, delete=spare, show=show)
+            await self._end_limbo(folder)
+            if spare:
+                await self._thread.submit(self._remove_if_drained, folder)
+        if count := self.salvage.entries - before:
+            log.warning("recovered %d entries from the old files in %s", count, self._root)
+        self.unread = await self._thread.submit(self._with_logs)
+        return self.unread
+
+    async def _prepare_move(self) -> list[str] | None:
+        """Return the logs that can be copied while the bookie serves, or None if the disk has no space yet."""
+        assert self._substitute is not None
+        if not await self._thread.submit(copying.fits, self._files, self._substitute, self._root):
+            return None
+        return await self._thread.submit(copying.begin_copy, self._files, self._substitute, self._root)
+
+    async def _copy_ahead(self, names: Sequence[str]) -> None:
+        assert self._substitute is not None
+        for name in names:
+            with suppress(FileNotFoundError):  # garbage collection has deleted it
+                await self._storage.restore_rate.take(self._files.size(f"{current(self._substitute)}/{name}"))
+                await self._thread.submit(copying.copy_ahead, self._files, self._substitute, self._root, name)
+
+    async def _end_limbo(self, folder: str) -> None:
+        """End the limbo of the unclosed ledgers of which `folder` proves that they lack no entry."""
+        storage, home = self._storage, current(self._substitute or self._root)
+        if not await self._thread.submit(self._is_as_left, folder, home):
+            return
+        unclosed, count = {}, len(storage.directories)
+        for ledger_id in storage.ledgers():
+            if storage.directories[ledger_id % count].path == home and storage.is_limbo(ledger_id):
+                with suppress(NoSuchLedger, CorruptMetadata, NoLedgerError):
+                    if not (await self._owner.driver.ledgers.read(ledger_id)).value.closed:
+                        unclosed[ledger_id] = await storage.held_entries(ledger_id)
         await storage.flush()
-        log.warning("%s can be read again: copied %d lost entries from it", self._root, restorer.restored)
-        count = len(storage.directories)
-        own = [each for each in ledger_ids if storage.directories[each % count].path == current(self._substitute)]
-        unclosed = {ledger_id: wanted for ledger_id, wanted in (await self._wanted(own)).items() if not wanted.closed}
-        for ledger_id, closed_at in (await self._thread.submit(self._complete, unclosed)).items():
+        for ledger_id, closed_at in (await self._thread.submit(self._complete, folder, unclosed)).items():
             if storage.is_limbo(ledger_id):
                 storage.set_closed_at(ledger_id, max(closed_at, storage.closed_at(ledger_id)))
                 storage.set_limbo(ledger_id, False)
+        await storage.flush()  # before the proof is deleted
 
-    async def _wanted(self, ledger_ids: Sequence[int]) -> dict[int, Wanted]:
-        wanted = {}
-        for ledger_id in ledger_ids:
-            with suppress(NoSuchLedger, CorruptMetadata):
-                metadata = (await self._context.store.read(ledger_id)).value
-                held = await self._storage.held_entries(ledger_id)
-                wanted[ledger_id] = Wanted(verifier_for(metadata), held, metadata.closed, end_id(metadata))
-        return wanted
+    # --- on the disk's thread ---
 
-    # --- on the worker thread ---
+    def _is_present(self) -> bool:
+        substitute = self._substitute
+        return substitute is None or old_files.has_returned(self._files, self._root, substitute, self._owner.cookie)
 
-    def _batches(self, wanted: Mapping[int, Wanted]) -> Iterator[list[Entry]]:
-        """Yield the wanted entries on the disk, including those of the substitutes that it hosted. Raises the first
-        `OSError` only at the end, so that one bad sector does not hide the other logs."""
-        files, root = self._files, self._root.rstrip("/")
-        guests = [f"{root}/{name}" for name in files.listdir(root) if name.startswith(SUBSTITUTE_PREFIX)]
-        errors: list[OSError] = []
-        for directory in filter(files.is_dir, map(current, (root, *guests))):
-            with ExitStack() as stack:
-                index = self._open_index(directory, stack)
-                for log_id in list_logs(files, directory):
-                    try:
-                        yield from self._scan(f"{directory}/{log_name(log_id)}", log_id, index, wanted)
-                    except OSError as error:
-                        errors.append(error)
-        if errors:
-            raise errors[0]
+    def _folders(self) -> list[str]:
+        owner = self._owner
+        return old_files.old_folders(self._files, self._root, owner.substitutes, owner.in_use, owner.cookie)
 
-    def _open_index(self, directory: str, stack: ExitStack) -> LocationIndex | None:
-        with suppress(CorruptStorageError):
-            if self._files.exists(path := f"{directory}/{LOCATIONS}"):
-                return LocationIndex(stack.enter_context(closing(self._runtime.open_key_value(path, READ_ONLY))))
-        return None
+    def _with_logs(self) -> list[str]:
+        try:
+            return [folder for folder in self._folders() if old_files.has_logs(self._files, folder)]
+        except OSError:
+            return [self._root]
 
-    def _scan(
-        self, path: str, log_id: int, index: LocationIndex | None, wanted: Mapping[int, Wanted]
-    ) -> Iterator[list[Entry]]:
-        """The logs can also hold a deleted ledger with the same id. The index tells them apart. Without one, only
-        ids that are known to exist are taken, and the copy that was written last prevails."""
-        if path in self._scanned:
-            return
-        batch: list[Entry] = []
-        start = location_of(log_id, 0)
-        with suppress(CorruptStorageError), self._files.open(path) as file:
-            scan = LogScan(file, log_id)
-            for record in scan.synced_records():  # the journal had the others
-                ledger_id, entry_id = record.ledger_id, record.entry_id
-                if (
-                    (ledger := wanted.get(ledger_id))
-                    and 0 <= entry_id <= self._storage.max_entry_id
-                    and ledger.lacks(entry_id)
-                    and (index.get(ledger_id, entry_id) == record.location if index else entry_id < ledger.end)
-                    and ledger.verify(entry_id, entry := scan.entry(record)) is None
-                ):
-                    batch.append((ledger_id, entry_id, entry))
-                if record.location - start > BATCH_BYTES:
-                    yield batch
-                    batch, start = [], record.location
-        yield batch
-        self._scanned.add(path)
+    def _is_superseded(self, folder: str) -> bool:
+        label = label_in(self._files, folder)
+        known = cookie_in(self._files, folder) is not None or not old_files.has_logs(self._files, folder)
+        return known and (label is None or label.generation < self._owner.generation)
 
-    def _complete(self, unclosed: Mapping[int, Wanted]) -> dict[int, int]:
-        """Return the ledgers that provably lack no entry, each with the `closed_at` that the disk noted."""
-        path, found = current(self._root), {}
-        has_index = all(self._files.exists(f"{path}/{name}") for name in (LEDGERS, LOCATIONS))
-        if not (unclosed and has_index and self._is_as_left()):
-            return {}
+    def _remove_if_drained(self, folder: str) -> None:
+        """Delete a folder without entry logs, except the one by which a substituted disk is recognized."""
+        files, parent = self._files, dirname(folder)
+        if folder != current(self._root) and not old_files.has_logs(files, folder):
+            files.remove_tree(folder)
+            if parent != self._root.rstrip("/") and set(files.listdir(parent)) <= {TEMPORARY_FILE}:
+                files.remove_tree(parent)
+
+    def _complete(self, folder: str, unclosed: Mapping[int, Sequence[int]]) -> dict[int, int]:
+        """Return the ledgers that hold every entry of the folder's index, each with the `closed_at` that it noted."""
+        found = {}
         try:
             with (
-                closing(self._runtime.open_key_value(f"{path}/{LEDGERS}", READ_ONLY)) as ledgers,
-                closing(self._runtime.open_key_value(f"{path}/{LOCATIONS}", READ_ONLY)) as locations,
+                closing(self._runtime.open_key_value(f"{folder}/{LEDGERS}", READ_ONLY)) as ledgers,
+                closing(self._runtime.open_key_value(f"{folder}/{LOCATIONS}", READ_ONLY)) as locations,
             ):
-                for ledger_id, wanted in unclosed.items():
+                for ledger_id, held in unclosed.items():
                     stored = ledgers.get(ledger_data.ledger_key(ledger_id))
                     data = ledger_data.decode(stored) if stored else ledger_data.LedgerData()
-                    listed = (entry_id for entry_id, _ in LocationIndex(locations).places(ledger_id, 0))
-                    if not data.limbo and not any(map(wanted.lacks, listed)):
+                    listed = LocationIndex(locations).places(ledger_id, 0)
+                    if not data.limbo and all(holds(held, entry_id) for entry_id, _ in listed):
                         found[ledger_id] = data.closed_at
         except CorruptStorageError as error:
-            log.warning("the index in %s is damaged, so its open ledgers stay in limbo: %s", path, error)
+            log.warning("the index in %s is damaged, so its open ledgers stay in limbo: %s", folder, error)
             return {}
         return found
 
-    def _is_as_left(self) -> bool:
-        """Whether the disk is the one that the substitute replaced, in the state in which it failed."""
+    def _is_as_left(self, folder: str, home: str) -> bool:
+        """Whether `folder` has the files that `home` replaced, with their index, in the state in which they failed."""
         files = self._files
-        label, own = read_label(files, self._root), read_label(files, self._substitute)
-        if label is None or own is None or label.places != own.places or dirty.may_be_lost(files, [self._root]):
+        needed = (f"{home}/{REPLACES_FILE}", f"{folder}/{LEDGERS}", f"{folder}/{LOCATIONS}", f"{folder}/{VERSION_FILE}")
+        if dirname(folder) != self._root.rstrip("/") or not all(map(files.exists, needed)):
+            return False
+        label, own = label_in(files, folder), label_in(files, home)
+        if label is None or own is None or label.places != own.places or self._root not in label.paths:
+            return False
+        if files.exists(marker := f"{folder}/{DIRTY_FILE}") and files.read_bytes(marker):
             return False
         try:
-            record = json.loads(files.read_bytes(f"{current(self._substitute)}/{REPLACES_FILE}"))
+            record = json.loads(files.read_bytes(needed[0]))
             return bool(record["v"] == 1 and record["path"] == self._root and label.generation >= record["generation"])
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError):
             return False

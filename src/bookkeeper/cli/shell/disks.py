@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Annotated
@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from ...bookie.file_names import current
-from ...bookie.node import dirty, substitutes
+from ...bookie.node import substitutes
 from ...bookie.node.directories import Directories
 from ...bookie.offline import relocation
 from ...bookie.offline.salvage import Salvaged, salvage
@@ -31,37 +31,24 @@ DirectoryArgument = Annotated[
 def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: JsonOption = False) -> None:
     """Put a failed directory of a stopped bookie back into use, on a new or repaired disk.
 
-    Mount the disk first. The directory's substitute is moved to it. If the disk still has its old files, they are set
-    aside, and all entries that the bookie lacks are recovered from them. Safe to repeat.
+    Mount the disk first. The directory's substitute is moved to it. If the disk still has its old files, all entries
+    that the bookie lacks are moved out of them. Safe to repeat.
     """
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)
 
-    async def work(runtime: Runtime) -> tuple[int | None, list[str], Salvaged | None, list[str]]:
-        files = runtime.files
+    async def work(runtime: Runtime) -> tuple[int | None, Salvaged, list[str]]:
         async with _stopped(runtime, config, root) as bookie, progress_line("reading") as show:
-            copied = await relocation.restore_disk(
-                runtime, config, bookie.driver, bookie.identity.bookie_id, root, show
-            )
+            arguments = (runtime, config, bookie.driver, bookie.identity.bookie_id, root, show)
+            copied, salvaged = await relocation.restore_disk(*arguments), await salvage(*arguments)
             unused = await _unused(runtime, bookie)
-            old = relocation.set_aside(files, root, unused)
-            left = [path for path in unused if current(path) not in old]
-            in_use = substitutes.applied(config, substitutes.on_disk(files, config))
-            if not old:
-                return copied, old, Salvaged(0, []), left
-            if dirty.FILES in dirty.may_be_lost(files, in_use.ledgerDirectories):
-                return copied, old, None, left
-            return (
-                copied,
-                old,
-                await salvage(runtime, in_use, bookie.driver, bookie.identity.bookie_id, old, show),
-                left,
-            )
+            return copied, salvaged, [path for path in unused if current(path) not in salvaged.folders]
 
-    copied, old, salvaged, left = execute(work)
+    copied, salvaged, left = execute(work)
     if as_json:
-        result = {"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": old, "leftovers": left}
-        print_json(result | {"entries": salvaged and salvaged.entries, "left_ledgers": salvaged and salvaged.left})
+        ledgers = None if salvaged.entries is None else sorted({*salvaged.kept, *salvaged.cut_short})
+        result = {"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": salvaged.remaining}
+        print_json(result | {"leftovers": left, "entries": salvaged.entries, "left_ledgers": ledgers})
         return
     _print_leftovers(left)
     print(
@@ -69,20 +56,25 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
         if copied is None
         else f"copied {copied / (1 << 20):,.1f} MB; {root} is in use again"
     )
-    if old:
-        print(_salvage_result(salvaged, ", ".join(old)))
+    if salvaged.folders:
+        print("\n".join(_salvage_result(salvaged)))
 
 
-def _salvage_result(salvaged: Salvaged | None, paths: str) -> str:
-    if salvaged is None:
-        return f"to recover entries from its old files in {paths}, start and stop the bookie, and run this again"
-    done = f"recovered {salvaged.entries:,} entries from {paths}"
-    if not salvaged.left:
-        return f"{done}; delete that once `bookkeeper doctor` exits with 0"
-    return (
-        f"{done}. That also has entries of ledgers {', '.join(map(str, salvaged.left))}, which were closed without "
-        "them or have unreadable metadata: save them with `bookkeeper shell readlog` before you delete it"
-    )
+def _salvage_result(salvaged: Salvaged) -> Iterator[str]:
+    found, remaining = ", ".join(salvaged.folders), ", ".join(salvaged.remaining)
+    if salvaged.entries is None:
+        yield f"start the bookie: it recovers the entries that it lacks from its old files in {found}"
+        return
+    yield f"recovered {salvaged.entries:,} entries from {found}"
+    if salvaged.cut_short:
+        yield (
+            f"ledgers {', '.join(map(str, salvaged.cut_short))} were closed without some of them, so no client reads "
+            "those: to save them, use `bookkeeper shell readlog` on the newest entry logs"
+        )
+    if salvaged.kept:
+        yield f"ledgers {', '.join(map(str, salvaged.kept))} have further entries there, which cannot be placed yet"
+    if remaining:
+        yield f"do not delete {remaining}: the bookie does so once no ledger can need those files"
 
 
 def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: JsonOption = False) -> None:
@@ -125,7 +117,7 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
 
 def _print_leftovers(paths: list[str]) -> None:
     for path in paths:
-        print(f"{path} is not in use: delete it once `bookkeeper doctor` exits with 0")
+        print(f"{path} is not in use. Do not delete it: the bookie does so once no ledger can need its entries")
 
 
 def _as_configured(config: ServerConfiguration, directory: str) -> str:

@@ -1,0 +1,149 @@
+"""Copies one of a bookie's directories to another disk, and verifies the copy. All calls block.
+
+The copy grows in `old_files.incoming`, where each file gets its name only once it is durable and verified. Entry logs
+that are there already are not copied again. So a running bookie can copy its sealed logs in advance, and an interrupted
+copy continues. What the target held before is set aside, never deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+
+from ...errors import ConfigurationError, CorruptStorageError
+from ...runtime import Files
+from ..file_names import NEXT_VERSION_FILE, SET_ASIDE_PREFIX, VERSION_FILE, current, log_name, parse_log_name
+from ..storage.entry_log import format as fmt
+from ..storage.entry_log.directories import list_logs
+from .old_files import incoming
+
+CHUNK = 4 << 20
+
+Progress = Callable[[str], None]
+
+
+def bytes_to_copy(files: Files, source: str, target: str) -> int:
+    """The size of what has yet to be copied from the directory `source` to `target`."""
+    origin, copy = current(source), incoming(target, source)
+    return sum(
+        size_of(files, f"{origin}/{name}") for name in files.listdir(origin) if not _has(files, origin, copy, name)
+    )
+
+
+def fits(files: Files, source: str, target: str) -> bool:
+    return bytes_to_copy(files, source, target) <= files.disk_usage(target).usable
+
+
+def begin_copy(files: Files, source: str, target: str) -> list[str]:
+    """Durably write the cookie to the copy, which also tests its disk. Returns the sealed logs that it lacks."""
+    origin, copy = current(source), incoming(target, source)
+    files.makedirs(copy)
+    files.write_atomically(f"{copy}/{VERSION_FILE}", files.read_bytes(f"{origin}/{VERSION_FILE}"))
+    files.fsync_dir(target)
+    _drop_outdated(files, origin, copy)
+    names = map(log_name, list_logs(files, origin))
+    return [name for name in names if not files.exists(f"{copy}/{name}") and _is_sealed(files, f"{origin}/{name}")]
+
+
+def copy_ahead(files: Files, source: str, target: str, name: str) -> None:
+    """Copy one of the logs that `begin_copy` returned. Raises `CorruptStorageError` if it changes meanwhile."""
+    _copy_tree(files, f"{current(source)}/{name}", f"{incoming(target, source)}/{name}", lambda _: None)
+
+
+def copy_directory(files: Files, source: str, target: str, show: Progress) -> int:
+    """Make a stopped bookie's directory `source` the data of `target`. Returns its size in bytes.
+
+    The copy's cookie is named `VERSION.next`, which keeps it out of use until `substitutes.switch` commits the move.
+    """
+    origin, copy, top = current(source), incoming(target, source), target.rstrip("/")
+    if files.exists(unverified := f"{top}/incoming.tmp"):  # of release 0.3.0 or earlier
+        files.remove_tree(unverified)
+    if files.exists(copy):
+        _drop_outdated(files, origin, copy)
+    if not fits(files, source, target):
+        raise ConfigurationError(
+            f"{source} holds {bytes_to_copy(files, source, target) >> 20} MB, but {target} has only "
+            f"{files.disk_usage(target).usable >> 20} MB free: use a larger disk or delete ledgers; nothing was changed"
+        )
+    _copy_tree(files, origin, copy, show)
+    files.rename(f"{copy}/{VERSION_FILE}", f"{copy}/{NEXT_VERSION_FILE}")
+    files.fsync_dir(copy)
+    if size_of(files, current(target)):
+        names = (f"{top}/{SET_ASIDE_PREFIX}{number}" for number in count(1))
+        files.rename(current(target), next(name for name in names if not files.exists(name)))
+        files.fsync_dir(target)
+    elif files.exists(current(target)):
+        files.remove_tree(current(target))
+    files.rename(copy, current(target))
+    files.fsync_dir(target)
+    return size_of(files, origin)
+
+
+def size_of(files: Files, path: str) -> int:
+    """The size of a file, or of all files below a directory; 0 if it does not exist."""
+    try:
+        if files.is_dir(path):
+            return sum(size_of(files, f"{path}/{name}") for name in files.listdir(path))
+        return files.size(path)
+    except FileNotFoundError:
+        return 0
+
+
+def _drop_outdated(files: Files, origin: str, copy: str) -> None:
+    for name in files.listdir(copy):
+        if name not in (VERSION_FILE, NEXT_VERSION_FILE) and not _has(files, origin, copy, name):
+            (files.remove_tree if files.is_dir(f"{copy}/{name}") else files.unlink)(f"{copy}/{name}")
+
+
+def _has(files: Files, origin: str, copy: str, name: str) -> bool:
+    """Whether `copy` has the entry log `name` as it is now. A log cannot change without its size or header changing."""
+    if parse_log_name(name) is None:
+        return False
+    with suppress(FileNotFoundError), files.open(f"{origin}/{name}") as one, files.open(f"{copy}/{name}") as other:
+        return one.size() == other.size() and one.pread(fmt.HEADER_SIZE, 0) == other.pread(fmt.HEADER_SIZE, 0)
+    return False
+
+
+def _is_sealed(files: Files, path: str) -> bool:
+    with suppress(FileNotFoundError, CorruptStorageError), files.open(path) as file:
+        return fmt.parse_header(file.pread(fmt.HEADER_SIZE, 0)).map_offset > 0
+    return False
+
+
+def _copy_tree(files: Files, source: str, target: str, show: Progress) -> None:
+    if files.is_dir(source):
+        files.makedirs(target)
+        for name in files.listdir(source):
+            if not _has(files, source, target, name):
+                _copy_tree(files, f"{source}/{name}", f"{target}/{name}", show)
+        files.fsync_dir(target)
+    else:
+        show(source)
+        copy_file(files, source, f"{target}.part")
+        files.rename(f"{target}.part", target)
+
+
+def copy_file(files: Files, source: str, target: str) -> None:
+    """Copy a file durably, keeping it sparse. Then read the copy back from disk and compare it with the original."""
+    with files.open(source) as original, files.open(target, "w+") as copy:
+        size, offset = original.size(), 0
+        while (offset := original.next_data(offset)) < size:
+            copy.pwrite(original.pread(CHUNK, offset), offset)
+            offset += CHUNK
+        copy.truncate(size)
+        copy.fsync()
+        copy.drop_cache(0, size)
+    compare_files(files, source, target)
+
+
+def compare_files(files: Files, first: str, second: str) -> None:
+    """Compare two files byte by byte. Raises `CorruptStorageError` if they differ."""
+    with files.open(first) as one, files.open(second) as other:
+        size, offset = one.size(), 0
+        same = size == other.size()
+        while same and (offset := min(one.next_data(offset), other.next_data(offset))) < size:
+            same = one.pread(CHUNK, offset) == other.pread(CHUNK, offset)
+            offset += CHUNK
+    if not same:
+        raise CorruptStorageError(f"{first} and its copy {second} differ, so both are kept: check the disks")
