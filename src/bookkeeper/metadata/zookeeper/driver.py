@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 from ...errors import Unsupported
@@ -27,6 +28,7 @@ from .discovery import AddressCache, ZooKeeperDirectory
 from .ids import ZooKeeperLedgerIds
 from .layout import ZooKeeperLayout
 from .ledgers import ZooKeeperLedgers
+from .members import Members
 from .registration import ZooKeeperRegistry
 from .repair.auditor import ZooKeeperAuditorElection
 from .repair.underreplication import ZooKeeperUnderreplication
@@ -51,7 +53,8 @@ class ZooKeeperDriver:
         self.tls = credentials.tls
         tasks = self._tasks = TaskScope(runtime, "zookeeper-driver")
         pacer = Pacer(runtime)
-        zk = self.zk = ZooKeeper(uri.connect_string, uri.path, settings, credentials, runtime, self)
+        new_client = partial(ZooKeeper, uri.connect_string, uri.path, settings, credentials, runtime)
+        zk = self.zk = new_client(self)
         self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
         self._opened = False
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)
@@ -66,9 +69,10 @@ class ZooKeeperDriver:
         self.auditor = ZooKeeperAuditorElection(zk, tasks, pacer)
         self.flags = ZooKeeperFlags(zk)
         self.admin = ZooKeeperAdmin(zk, self.layout, runtime.uuid)
-        self.tree = ZooKeeperTree(zk, settings.max_packet, tasks, pacer)
+        self.members = Members(zk, new_client, settings.max_packet, tasks, pacer)
+        self.tree = ZooKeeperTree(zk, settings.max_packet, self.members, pacer)
         self.restores = ZooKeeperRestores(zk, self.layout, self.ids, self.tree, runtime.wall_ms)
-        self._rights = (self.underreplication.locks, self.tree.members, self.auditor.votes)
+        self._rights = (self.underreplication.locks, self.members.sessions[0].rights, self.auditor.votes)
         """In the order in which they hear of the session."""
 
     async def _check_recoverable(self, ledger_id: int) -> None:
@@ -87,6 +91,7 @@ class ZooKeeperDriver:
         await self.zk.close()
         for rights in self._rights:
             rights.session_lost()
+        await self.members.close()
 
     def add_session_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
         key = object()

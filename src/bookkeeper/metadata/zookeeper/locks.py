@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import UserDict
 
 from ...errors import MetadataError, SessionLost
 from ...runtime.tasks import TaskScope
@@ -37,14 +38,38 @@ class Right:
         """Set when the right has ended, however it did."""
 
 
+def logged_size(path: str) -> int:
+    """Return the bytes that an ephemeral node adds to the transaction that ends its session."""
+    return len(path.encode()) + 4
+
+
+class _ByPath(UserDict[str, Right]):
+    """Rights by path, with the sum of their `logged_size`."""
+
+    size = 0
+
+    def __setitem__(self, path: str, right: Right) -> None:
+        self.size += 0 if path in self.data else logged_size(path)
+        self.data[path] = right
+
+    def __delitem__(self, path: str) -> None:
+        del self.data[path]
+        self.size -= logged_size(path)
+
+
 class Rights:
     """The rights of one kind that this session holds."""
 
     def __init__(self, zk: ZooKeeper, tasks: TaskScope) -> None:
         self._zk = zk
         self._tasks = tasks
-        self._held: dict[str, Right] = {}  # by path, in order of acquisition
-        self._doubted: dict[str, Right] = {}  # lost by doubt, node perhaps still there
+        self._held = _ByPath()  # in order of acquisition
+        self._doubted = _ByPath()  # lost by doubt, node perhaps still there
+
+    @property
+    def size(self) -> int:
+        """The `logged_size` of all nodes that may exist."""
+        return self._held.size + self._doubted.size
 
     async def claim(self, path: str, data: bytes) -> Right | None:
         """Create the node and hold it; None if another client holds it. Raises `NoNode` (parent), `SessionLost`."""
@@ -107,13 +132,12 @@ class Rights:
     # --- the session ---
 
     def session_lost(self) -> None:
-        held, self._held = self._held, {}
-        self._doubted.clear()
+        held, self._held, self._doubted = self._held, _ByPath(), _ByPath()
         for right in held.values():
             right.lost.set()
 
     def session_in_doubt(self) -> None:
-        held, self._held = self._held, {}
+        held, self._held = self._held, _ByPath()
         self._doubted.update(held)
         for right in held.values():
             right.lost.set()

@@ -1,16 +1,7 @@
-"""The tree of records in ZooKeeper (`metadata.tree`): paths are those of nodes, from the server's root.
-
-A member whose creation had an unknown outcome is looked for among the nodes of this session before another one is
-made. In each directory only one is made at a time, so that what another task has just created is not taken for
-forgotten.
-
-Members are numbered by ZooKeeper, with the count of creations below their directory. A name that states its session
-must state the one that it belongs to; if another session began while it was created, it is given up and made again.
-"""
+"""The tree of records in ZooKeeper (`metadata.tree`): paths are those of nodes, from the server's root."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import TypeVar
@@ -25,10 +16,10 @@ from ...errors import (
     RecordRefused,
     ServiceUnavailable,
 )
-from ...runtime.tasks import TaskScope
 from ..tree import (
     Create,
     Listing,
+    Member,
     Node,
     Operation,
     RecordTree,
@@ -42,7 +33,7 @@ from ..tree import (
     would_leave,
 )
 from ..walking import concurrently
-from .locks import Right, Rights
+from .members import Members
 from .session.client import (
     REQUEST_OVERHEAD,
     BadVersion,
@@ -74,15 +65,12 @@ _REFUSALS: tuple[tuple[type[Refused], type[RecordRefused], str], ...] = (
 class ZooKeeperTree(RecordTree):
     """Component `tree`."""
 
-    def __init__(self, zk: ZooKeeper, max_packet: int, tasks: TaskScope, pacer: Pacer) -> None:
+    def __init__(self, zk: ZooKeeper, max_packet: int, members: Members, pacer: Pacer) -> None:
         self.limits = TransactionLimits(bytes=max_packet - REQUEST_OVERHEAD, overhead=zk.operation_overhead)
         self.cluster_parent = zk.root.rpartition("/")[0]
         self._zk = zk
-        self._tasks = tasks
+        self._members = members
         self._pacer = pacer
-        self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By directory: the lock under which a member is created, for as long as a task holds or awaits it."""
-        self.members = Rights(zk, tasks)
         self._long_listings: WeakValueDictionary[tuple[int | None, str], Listing] = WeakValueDictionary()
         """Long listings that a caller still holds, by session and path. The parent's stat shows whether they are
         current, but only within a session: a restored store issues its transaction ids again."""
@@ -211,62 +199,8 @@ class ZooKeeperTree(RecordTree):
 
     # --- members ---
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> ZooKeeperMember:
-        check_path(directory)
-        try:
-            return await self._enter(directory, name, data)
-        except asyncio.CancelledError:
-            if not self._zk.closed():
-                self._tasks.spawn(self._drop_forgotten(directory), name="drop-forgotten-member")
-            raise
-
-    async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
-        failures = 0
-        while True:
-            async with self._entering.setdefault(directory, asyncio.Lock()):
-                session = self._zk.session
-                prefix = check_path(f"{directory}/{name(session.id)}")
-                try:
-                    path = await self._zk.create_sequential(prefix, data, retry=False, stream=True)
-                    right = self.members.hold(path)
-                except NoNode:
-                    raise NoSuchRecord(f"there is no record {directory}", directory) from None
-                except ServiceUnavailable as error:
-                    if self._zk.closed():
-                        raise
-                    problem = error
-                else:
-                    if right.session == session:
-                        return ZooKeeperMember(self.members, right)
-                    self.members.forget(right)
-                    self.members.disown(path)
-                    continue
-            failures = await self._pacer.after_failure(f"creating an ephemeral node in {directory}", problem, failures)
-            await self._drop_forgotten(directory)
-
-    async def _drop_forgotten(self, directory: str) -> None:
-        """Members of this session in a directory that this object does not know."""
-        async with self._entering.setdefault(directory, asyncio.Lock()):
-            listing = await self.children(directory, fresh=True)
-            for name in () if listing is None else listing.names:
-                path = f"{directory}/{name}"
-                stat = await self._zk.exists(path)
-                if stat is not None and self._zk.owns(stat) and not self.members.knows(path):
-                    self.members.disown(path)
-
-
-class ZooKeeperMember:
-    """See `metadata.tree.Member`."""
-
-    def __init__(self, members: Rights, right: Right) -> None:
-        self.path = right.path
-        self.session = right.session.id
-        self.lost = right.lost
-        self._members = members
-        self._right = right
-
-    async def leave(self) -> None:
-        await self._members.release(self._right)
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
+        return await self._members.enter(check_path(directory), name, data)
 
 
 def _check_directory(path: str) -> None:

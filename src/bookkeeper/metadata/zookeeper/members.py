@@ -1,0 +1,187 @@
+"""Members, the ephemeral nodes of the record tree, and the sessions that own them (spec metadata §12.3).
+
+When a session ends, ZooKeeper logs all its ephemeral paths in one transaction. A server cannot read back a transaction
+above twice `jute.maxbuffer`, and then fails to start. So the members of one session stay below a budget, and further
+ones go to *overflow sessions*. These only own members: each is lost on its own, and all end with the driver.
+
+A member whose creation had an unknown outcome is looked for among the nodes of this session before another one is
+made. In each directory only one is made at a time, so that what another task has just created is not taken for
+forgotten.
+
+Members are numbered by ZooKeeper, with the count of creations below their directory. A name that states its session
+must state the one that it belongs to; if another session began while it was created, it is given up and made again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from weakref import WeakValueDictionary
+
+from ...errors import NoSuchRecord, ServiceUnavailable
+from ...runtime.tasks import TaskScope
+from ..tree import check_path
+from .locks import Right, Rights, logged_size
+from .session.client import NoNode, SessionObserver, ZooKeeper, driver_closed
+from .session.watching import Pacer
+
+BUDGET_SHARE = 0.75
+"""The share of `zkJuteMaxBuffer` for one session's members. The rest is for its registrations and repair locks."""
+
+MAX_SESSIONS = 32
+"""By default, enough for 20,000 paths of 1,200 bytes. A server accepts 60 connections from one address."""
+
+_WIDEST_SESSION_ID = -(2**63)
+_SEQUENCE_NUMBER = "0" * 10
+
+
+class Members:
+    """Creates each member in the first session that has room for its path."""
+
+    def __init__(
+        self,
+        zk: ZooKeeper,
+        new_client: Callable[[SessionObserver], ZooKeeper],
+        max_packet: int,
+        tasks: TaskScope,
+        pacer: Pacer,
+    ) -> None:
+        self._new_client = new_client
+        self._budget = int(max_packet * BUDGET_SHARE)
+        self._tasks = tasks
+        self._pacer = pacer
+        self._opening = asyncio.Lock()
+        self.sessions = [MemberSession(lambda _: zk, tasks, pacer)]
+        """The driver's own session, and then the overflow sessions."""
+
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+        """See `RecordTree.enter`."""
+        size = logged_size(f"{directory}/{name(_WIDEST_SESSION_ID)}{_SEQUENCE_NUMBER}")
+        while (session := self._with_room(size)) is None:
+            async with self._opening:
+                if self._with_room(size) is None:
+                    await self._open_session()
+        session.reserved += size
+        try:
+            return await session.enter(directory, name, data)
+        finally:
+            session.reserved -= size
+
+    def _with_room(self, size: int) -> MemberSession | None:
+        return next((each for each in self.sessions if not each.size or each.size + size <= self._budget), None)
+
+    async def _open_session(self) -> None:
+        if len(self.sessions) == MAX_SESSIONS:
+            raise ServiceUnavailable(
+                f"this client's locks fill {MAX_SESSIONS} ZooKeeper sessions with {self._budget} bytes of paths each: "
+                "close some writers, or spread them over more clients"
+            )
+        first, session = self.sessions[0].zk, MemberSession(self._new_client, self._tasks, self._pacer)
+        session.zk.pin = first.pin
+        if not first.closed():
+            try:
+                await session.zk.open()
+            except ServiceUnavailable as error:
+                remedy = "check the servers' maxClientCnxns"
+                raise ServiceUnavailable(f"cannot open another session for locks ({remedy}): {error}") from None
+        if first.closed():
+            await session.zk.close()
+            raise driver_closed()
+        self.sessions.append(session)
+
+    async def close(self) -> None:
+        """End the overflow sessions. Call this after closing the driver's own."""
+        await asyncio.gather(*(each.zk.close() for each in self.sessions[1:]))
+        for session in self.sessions[1:]:
+            session.lost()
+
+
+class MemberSession:
+    """The members that one client's session owns. It is the `SessionObserver` of an overflow session."""
+
+    def __init__(self, client: Callable[[SessionObserver], ZooKeeper], tasks: TaskScope, pacer: Pacer) -> None:
+        self.zk = client(self)
+        self.rights = Rights(self.zk, tasks)
+        self.reserved = 0
+        """The bytes of the paths that are being created."""
+        self._tasks = tasks
+        self._pacer = pacer
+        self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By directory: the lock under which a member is created, for as long as a task holds or awaits it."""
+
+    @property
+    def size(self) -> int:
+        """The bytes that ZooKeeper may have to log for these members when the session ends."""
+        return self.rights.size + self.reserved
+
+    def connected(self) -> None:
+        self.rights.session_connected()
+
+    def suspended(self) -> None:
+        """Members stay valid until the session is in doubt."""
+
+    def in_doubt(self) -> None:
+        self.zk.accept_older_servers()
+        self.rights.session_in_doubt()
+
+    def lost(self) -> None:
+        self.rights.session_lost()
+
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+        try:
+            return await self._enter(directory, name, data)
+        except asyncio.CancelledError:
+            if not self.zk.closed():
+                self._tasks.spawn(self._drop_forgotten(directory), name="drop-forgotten-member")
+            raise
+
+    async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+        failures = 0
+        while True:
+            async with self._entering.setdefault(directory, asyncio.Lock()):
+                session = self.zk.session
+                prefix = check_path(f"{directory}/{name(session.id)}")
+                try:
+                    path = await self.zk.create_sequential(prefix, data, retry=False, stream=True)
+                    right = self.rights.hold(path)
+                except NoNode:
+                    raise NoSuchRecord(f"there is no record {directory}", directory) from None
+                except ServiceUnavailable as error:
+                    if self.zk.closed():
+                        raise
+                    problem = error
+                else:
+                    if right.session == session:
+                        return ZooKeeperMember(self.rights, right)
+                    self.rights.forget(right)
+                    self.rights.disown(path)
+                    continue
+            failures = await self._pacer.after_failure(f"creating an ephemeral node in {directory}", problem, failures)
+            await self._drop_forgotten(directory)
+
+    async def _drop_forgotten(self, directory: str) -> None:
+        """Delete this session's members in a directory that no caller holds."""
+        async with self._entering.setdefault(directory, asyncio.Lock()):
+            try:
+                names, _ = await self.zk.children(directory)
+            except NoNode:
+                return
+            for name in names:
+                path = f"{directory}/{name}"
+                stat = await self.zk.exists(path)
+                if stat is not None and self.zk.owns(stat) and not self.rights.knows(path):
+                    self.rights.disown(path)
+
+
+class ZooKeeperMember:
+    """See `metadata.tree.Member`."""
+
+    def __init__(self, members: Rights, right: Right) -> None:
+        self.path = right.path
+        self.session = right.session.id
+        self.lost = right.lost
+        self._members = members
+        self._right = right
+
+    async def leave(self) -> None:
+        await self._members.release(self._right)
