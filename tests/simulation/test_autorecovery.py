@@ -11,6 +11,7 @@ from bookkeeper.autorecovery import fragments
 from bookkeeper.autorecovery.auditor import Auditor
 from bookkeeper.autorecovery.copying import copy as copy_room
 from bookkeeper.autorecovery.copying.copy import Copier
+from bookkeeper.autorecovery.gaps import GapFinder
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import LedgerFencedError
 from bookkeeper.metadata.api import UnderreplicationStore
@@ -254,7 +255,9 @@ def test_the_end_of_an_open_ledger_is_never_repaired_without_a_fence(monkeypatch
     # Only the writer knows that the last entry is confirmed.
     quiet: Any = {"explicitLacInterval": 0}
     play(slow_third, bookies=5, **quiet)
-    # Two mutations: the open fragment counts as complete, and its ensemble is changed without a check.
+    # Three mutations: the slow bookie does not get the last entries, the open fragment counts as complete, and its
+    # ensemble is changed without a check.
+    monkeypatch.setattr(GapFinder, "with_tail", lambda _, fragment, *__: asyncio.sleep(0, fragment))
     monkeypatch.setattr(fragments, "_settled", lambda *_: True)
     monkeypatch.setattr(
         "bookkeeper.autorecovery.mover.moved",

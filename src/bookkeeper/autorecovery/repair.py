@@ -4,7 +4,8 @@ Theory of operation
 
 - A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`).
 - Fragments to which something may still be added are not moved: see `worker`.
-- A running bookie that the ledger's mark names gets the entries that it lacks in place (`fill_gaps`).
+- Every running member gets the entries that it lacks in place (`fill_gaps`). The mark cannot say which do: it may name
+  a bookie's former id, or only one of several.
 - After a copy failed on an unreadable entry, the next attempt reads that entry first. Otherwise every attempt would
   write the fragment's beginning to a healthy bookie again.
 - A fragment that cannot be repaired does not keep the others from it.
@@ -138,7 +139,7 @@ class Repair:
         return await self._checker.check(metadata, last_confirmed, await self.standing.available(), percentage)
 
     async def fill_gaps(self, record: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
-        """Copy missing entries in place, to the bookies that the ledger's mark names and to those that fail the check.
+        """Compare every running member's entries with those that it must have, and copy the missing ones in place.
 
         Returns the damage that remains; the mark may be removed only if there is none. Raises `MetadataError`.
         """
@@ -153,8 +154,8 @@ class Repair:
         copied = 0
         for fragment in fragments_of(record, last_confirmed):
             for index, bookie in enumerate(fragment.ensemble):
-                if bookie not in suspects:
-                    continue
+                if silent and bookie not in suspects and await self.standing.is_java(bookie):
+                    continue  # its entries must all be read, which can wait while the mark stays anyway
                 if bookie not in silent:
                     try:
                         copied += await self._fill(record, fragment, index, finder, silent, verify=bookie in verified)

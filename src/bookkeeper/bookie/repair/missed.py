@@ -2,6 +2,7 @@
 
 A writer that skips a bookie names it in the ledger's under-replication mark. Autorecovery acts on such marks, but it
 is off by default. Without it, the bookie checks them whenever it registers as writable, and periodically.
+After a change of its id, the marks have the former one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import logging
 from contextlib import AsyncExitStack, aclosing
 
 from ...config import ServerConfiguration
-from ...errors import BookKeeperError, MetadataError
+from ...errors import BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger
+from ...metadata.api import UnderreplicatedLedger
 from ...metadata.restores import RestoreRecords
 from ...metadata.stops import withdraw_stop
 from ...runtime import Runtime, guarded
@@ -22,10 +24,10 @@ from .peers import OpenPeers, Peers
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 2.0
-IDLE_SECONDS = 300.0
+IDLE_SECONDS = 55.0
 """The pause after finding no mark. A writer can also skip a bookie that stays registered."""
 
-RETRY = Backoff(first=2.0, longest=60.0)
+RETRY = Backoff(first=2.0, longest=55.0)
 
 BATCH = 256
 """The number of ledgers that are locked together."""
@@ -68,12 +70,12 @@ class MissedEntries:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _round(self, open_peers: OpenPeers) -> bool:
-        """Try each ledger whose mark names this bookie. Returns True if there was nothing to do."""
+        """Try each ledger whose mark may mean this bookie. Returns True if there was nothing to do."""
         driver, storage = self._parts.driver, self._parts.storage
         if await driver.auditor.current() is not None:
             return True
-        async with aclosing(driver.underreplication.list(lambda named: self._bookie_id in named)) as marks:
-            marked = [mark.ledger_id async for mark in marks]
+        async with aclosing(driver.underreplication.list()) as marks:
+            marked = [mark.ledger_id async for mark in marks if await self._concerns(mark)]
         ledger_ids = [each for each in marked if not storage.is_limbo(each)]  # the refill restores the others first
         async with AsyncExitStack() as stack:
             peers: Peers | None = None
@@ -85,6 +87,17 @@ class MissedEntries:
                 )
                 await peers.catch_up(ledger_ids[start : start + BATCH])
         return not marked
+
+    async def _concerns(self, mark: UnderreplicatedLedger) -> bool:
+        """Whether the mark names this bookie, or an id that is not in a ledger of this bookie and may be its former."""
+        if self._bookie_id in mark.replicas:
+            return True
+        try:
+            record = (await self._parts.driver.ledgers.read(mark.ledger_id)).value
+        except (NoSuchLedger, CorruptMetadata):
+            return False
+        members = {bookie for ensemble in record.ensembles.values() for bookie in ensemble}
+        return self._bookie_id in members and not members.issuperset(mark.replicas)
 
     async def _is_paused(self) -> bool:
         """Whether the operator has disabled repair, or has yet to review a restore of the metadata."""
