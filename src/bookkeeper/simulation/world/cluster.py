@@ -155,12 +155,12 @@ class SimulatedCluster:
         self._stop_requested: dict[str, Incarnation] = {}
         self.exit_codes: dict[str, ExitCode] = {}
         """The exit code with which each bookie last stopped or failed to start."""
+        self.session_timeout_ms = SESSION_TIMEOUT_MS
         self._settings = {**BOOKIE_SETTINGS, **(settings or {})}
         self._client_settings = dict(client_settings or {})
 
-    @staticmethod
-    def bookie_id(name: str) -> BookieId:
-        return BookieId(f"{name}:{PORT}")
+    def bookie_id(self, name: str) -> BookieId:
+        return BookieId(f"{name}:{self.overrides.get(name, {}).get('bookiePort', PORT)}")
 
     def machine(self, name: str) -> Machine:
         return self.world.machine(name)
@@ -168,6 +168,12 @@ class SimulatedCluster:
     def setting(self, name: str, setting: str) -> Any:
         """Return the value of `setting` for the bookie on machine `name`, including any override."""
         return {**self._settings, **self.overrides.get(name, {})}[setting]
+
+    def config(self, name: str) -> ServerConfiguration:
+        """Return the settings with which the bookie on machine `name` starts next."""
+        return ServerConfiguration.from_mapping(
+            {**self._settings, "advertisedAddress": name, **self.overrides.get(name, {})}
+        )
 
     def directories(self, name: str) -> list[str]:
         """Return the journal, ledger and index directories of the bookie on a machine. Each is a mount point."""
@@ -234,12 +240,10 @@ class SimulatedCluster:
         return started.done() and started.result()
 
     async def _serve(self, name: str, runtime: SimulatedRuntime, started: asyncio.Future[bool]) -> None:
-        config = ServerConfiguration.from_mapping(
-            {**self._settings, "advertisedAddress": name, **self.overrides.get(name, {})}
-        )
+        config = self.config(name)
         bookie: Bookie | None = None
         while True:
-            driver = self._drivers[name] = self._new_driver(runtime, SESSION_TIMEOUT_MS)
+            driver = self._drivers[name] = self._new_driver(runtime, self.session_timeout_ms)
             bookie = self.bookies[name] = Bookie(runtime, config, driver, self._open_peers, bookie)
             try:
                 await driver.open()
@@ -306,6 +310,10 @@ class SimulatedCluster:
         self.replicas = self.replicas or Replicas(self.world, self.store)
         return self.replicas
 
+    def tool_driver(self, runtime: SimulatedRuntime) -> MemoryDriver:
+        """Create the metadata driver of a command that runs on a stopped bookie's machine. It is not open yet."""
+        return self._new_driver(runtime, self.session_timeout_ms)
+
     def _new_driver(self, runtime: SimulatedRuntime, session_timeout_ms: int) -> MemoryDriver:
         name = runtime.incarnation.machine.name
         driver = MemoryDriver(self.store, runtime, name=name, session_timeout_ms=session_timeout_ms)
@@ -365,6 +373,6 @@ class SimulatedCluster:
     def client(self, runtime: SimulatedRuntime, **settings: Any) -> BookKeeper:
         """Create a client on this runtime's machine. The client is not connected yet."""
         config = ClientConfiguration.from_mapping({**self._client_settings, **settings})
-        driver = self._new_driver(runtime, SESSION_TIMEOUT_MS)
+        driver = self._new_driver(runtime, self.session_timeout_ms)
         self._drivers[runtime.incarnation.machine.name] = driver
         return connect(config=config, runtime=runtime, driver=driver)

@@ -6,7 +6,8 @@ lies between the two sizes, and each name created or removed since the last `fsy
 the process is killed, everything written survives.
 
 `DiskFaults` adds a failed `fsync` that discards its data (DF-6), a full disk (DF-7), read errors (DF-8) and a crash at
-the nth call. `flip_bit` corrupts data at rest (DF-9).
+the nth call. `flip_bit` corrupts data at rest (DF-9). A mount point with a `Volume` has a size of its own, and fills
+up through what is written to it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...runtime.api import Buffer, DiskUsage, File, Files
-from .keyvalue_state import KeyValueState
+from .keyvalue_state import STORE_FILE, KeyValueState
 from .options import DiskOptions
 
 SECTOR = 512
@@ -40,23 +41,31 @@ class Inode:
     durable: bytearray = field(default_factory=bytearray)
     touched: dict[int, None] = field(default_factory=dict)
     """Sectors written since the last sync, in order of their first write."""
+    bad: set[int] = field(default_factory=set)
+    """Sectors that cannot be read until they are written again."""
 
     def write(self, data: Buffer, offset: int) -> None:
         end = offset + len(data)
-        if end > len(self.seen):
-            self.seen.extend(bytes(end - len(self.seen)))
+        _grow(self.seen, offset)
         self.seen[offset:end] = data
-        for sector in range(offset // SECTOR, -(-end // SECTOR)):
-            self.touched[sector] = None
+        self.touched.update(dict.fromkeys(range(offset // SECTOR, -(-end // SECTOR))))
+        if self.bad:
+            self.bad.difference_update(range(-(-offset // SECTOR), end // SECTOR))
 
     def sync(self) -> None:
         if len(self.durable) < len(self.seen):
             _grow(self.durable, len(self.seen))
         elif len(self.durable) > len(self.seen):
             del self.durable[len(self.seen) :]
-        for sector in self.touched:
-            start = sector * SECTOR
-            self.durable[start : start + SECTOR] = self.seen[start : start + SECTOR]
+        sectors, seen = sorted(self.touched), memoryview(self.seen)
+        if sectors and sectors[-1] - sectors[0] < len(sectors):
+            runs = [(sectors[0], sectors[-1])]
+        else:
+            firsts = (each for each in sectors if each - 1 not in self.touched)
+            runs = list(zip(firsts, (each for each in sectors if each + 1 not in self.touched), strict=True))
+        with seen, memoryview(self.durable) as durable:
+            for first, last in runs:
+                durable[first * SECTOR : (last + 1) * SECTOR] = seen[first * SECTOR : (last + 1) * SECTOR]
         self.touched.clear()
 
     def after_power_loss(self, rng: random.Random, options: DiskOptions) -> bytearray:
@@ -71,6 +80,15 @@ class Inode:
                 image[start : start + SECTOR] = self.seen[start : start + SECTOR]
         del image[size:]
         return image
+
+
+@dataclass
+class Volume:
+    """The file system at one mount point. Key-value stores need free space to grow, but are too small to count."""
+
+    size: int
+    foreign: int = 0
+    """The bytes that other programs' files take."""
 
 
 @dataclass
@@ -114,6 +132,8 @@ class SimulatedDisk:
         self.given_back = 0
         """Bytes freed since the disk became full. Files may grow by this much before writes fail with ENOSPC again."""
         self.calls = 0
+        self.written = 0
+        """The number of bytes written so far."""
         self.epoch = 0
         """Incremented when the machine goes down, which invalidates every file opened before."""
         self.crash: Callable[[], None] | None = None
@@ -124,6 +144,10 @@ class SimulatedDisk:
         """Seconds by which slow key-value store accesses will delay the current worker thread call."""
         self._unmounted: dict[str, _Mount] = {}
         self._unsynced_moves: list[tuple[str, str]] = []  # renamed directories, oldest first
+        self.volumes: dict[str, Volume] = {}
+        """The mount points that are file systems of their own. All other paths share one of `CAPACITY` bytes."""
+        self.sync_errors: dict[str, float] = {}
+        """For each unreliable mount point, the probability that a file's sync fails. Kept across restarts."""
         self.failed: dict[str, int] = {}
         """The errno of each failed mount point, kept across restarts. EROFS still allows reads; EIO allows nothing."""
 
@@ -157,8 +181,19 @@ class SimulatedDisk:
         below = self.faults.full_below
         return self.faults.full or (below is not None and path.startswith(below))
 
+    def volume_of(self, path: str) -> str | None:
+        return next((root for root in self.volumes if path == root or path.startswith(root + "/")), None)
+
+    def free_bytes(self, root: str) -> int:
+        """The free space of the volume at `root`."""
+        volume, prefix = self.volumes[root], root + "/"
+        used = sum([len(inode.seen) for name, inode in self.names.items() if name.startswith(prefix)])
+        return max(0, volume.size - volume.foreign - used)
+
     def check_space(self, growth: int, path: str) -> None:
-        """Raise any injected ENOSPC or EIO for a write that extends a file by `growth` bytes. Overwrites always fit."""
+        """Raise ENOSPC or any injected EIO for a write that extends a file by `growth` bytes. Overwrites always fit."""
+        if growth > 0 and (root := self.volume_of(path)) is not None and growth > self.free_bytes(root):
+            raise OSError(errno.ENOSPC, "No space left on device (simulated volume)")
         if growth > 0 and self.is_full(path):
             if growth > self.given_back:
                 raise OSError(errno.ENOSPC, "No space left on device (simulated)")
@@ -188,9 +223,12 @@ class SimulatedDisk:
         else:
             self.given_back = 0
 
-    def sync(self, inode: Inode) -> None:
+    def sync(self, inode: Inode, path: str = "") -> None:
         try:
             self.check_sync()
+            for root, chance in self.sync_errors.items():
+                if path.startswith(root + "/") and self._rng.random() < chance:
+                    raise OSError(errno.EIO, "Input/output error (simulated unreliable disk)")
         except OSError:
             inode.touched.clear()  # as on Linux: reads still see the data, but no later sync writes it
             raise
@@ -219,7 +257,7 @@ class SimulatedDisk:
             copy = fresh.get(id(inode))
             if copy is None:
                 image = inode.after_power_loss(self._rng, self.options)
-                copy = fresh[id(inode)] = Inode(seen=image, durable=bytearray(image))
+                copy = fresh[id(inode)] = Inode(seen=image, durable=bytearray(image), bad=inode.bad)
             self.names[name] = copy
         self._durable_names = dict(self.names)
         for state in self.stores.values():
@@ -265,10 +303,29 @@ class SimulatedDisk:
         """Replace the disk with an empty one."""
         self.epoch += 1
         self.names, self._durable_names, self.directories, self.stores = {}, {}, {"/": None}, {}
+        self.directories.update(dict.fromkeys(self.volumes))
         self._unsynced_moves.clear()
         self.failed.clear()
 
     # --- mounts ---
+
+    def erase(self, root: str) -> None:
+        """Destroy everything below the mount point `root`."""
+        self._note(f"erase {root}")
+        self._detach(root)
+
+    def copy(self, source: str, target: str) -> None:
+        """Copy everything below one mount point to another, durably, while the machine is down."""
+        self._note(f"copy {source} {target}")
+        self._detach(target)
+        self.directories[target] = None
+        for name, inode in list(self.names.items()):
+            if name.startswith(source + "/"):
+                path = target + name.removeprefix(source)
+                self.names[path] = self._durable_names[path] = Inode(bytearray(inode.seen), bytearray(inode.seen))
+        for table in self._tables()[2:]:
+            below = [name for name in table if name.startswith(source + "/")]
+            table.update({target + name.removeprefix(source): deepcopy(table[name]) for name in below})
 
     def unmount(self, root: str) -> None:
         """Hide everything below the directory `root`. Files that are already open keep working."""
@@ -319,6 +376,12 @@ class SimulatedDisk:
         return tuple(taken)
 
     # --- names ---
+
+    def find(self, path: str) -> Inode | None:
+        """Look up a file for reading, which may be the one that a key-value store shows."""
+        if path not in self.names and path.endswith(f"/{STORE_FILE}") and _parent(path) in self.stores:
+            return Inode(bytearray(self.stores[_parent(path)].encode()))
+        return self.names.get(path)
 
     def rename_directory(self, old: str, new: str) -> None:
         """Rename a directory atomically. A power loss may undo this until the new name's parent is synced."""
@@ -395,12 +458,15 @@ class SimulatedFile(File):
         self._disk.call(f"pread {self.path}", self._epoch, self.path, writes=False)
         if self._disk.faults.fail_reads_of is not None and self._disk.faults.fail_reads_of in self.path:
             raise OSError(errno.EIO, f"Input/output error (simulated read of {self.path})")
+        if any(offset < (sector + 1) * SECTOR and sector * SECTOR < offset + size for sector in self._inode.bad):
+            raise OSError(errno.EIO, f"Input/output error (simulated bad sector of {self.path})")
         return bytes(memoryview(self._inode.seen)[offset : offset + size])
 
     def pwrite(self, data: Buffer, offset: int) -> None:
         self._disk.call(f"pwrite {self.path}", self._epoch, self.path)
         self._disk.check_space(offset + len(data) - len(self._inode.seen), self.path)
         self._inode.write(data, offset)
+        self._disk.written += len(data)
 
     def pwritev(self, pieces: Sequence[Buffer], offset: int) -> int:
         data = b"".join(pieces)
@@ -409,7 +475,7 @@ class SimulatedFile(File):
 
     def fdatasync(self) -> None:
         self._disk.call(f"sync {self.path}", self._epoch, self.path)
-        self._disk.sync(self._inode)
+        self._disk.sync(self._inode, self.path)
         self._disk.created_and_synced(self.path, self._inode)
 
     def fsync(self) -> None:
@@ -449,7 +515,7 @@ class SimulatedFiles(Files):
     def open(self, path: str, mode: str = "r") -> File:
         disk = self._disk
         disk.call(f"open {path} {mode}", self._epoch, path, writes=mode != "r")
-        inode = disk.names.get(path)
+        inode = disk.find(path) if mode == "r" else disk.names.get(path)
         if mode == "x+" and inode is not None:
             raise FileExistsError(errno.EEXIST, "File exists", path)
         if mode in ("r", "r+") and inode is None:
@@ -466,7 +532,7 @@ class SimulatedFiles(Files):
 
     def listdir(self, path: str) -> list[str]:
         self._disk.check_device(path)
-        if path.rstrip("/") not in self._disk.directories and path != "/":
+        if not self.is_dir(path):
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         prefix = path.rstrip("/") + "/"
         found = {
@@ -474,12 +540,12 @@ class SimulatedFiles(Files):
             for name in [*self._disk.names, *self._disk.directories, *self._disk.stores]
             if name.startswith(prefix) and len(name) > len(prefix)
         }
-        return sorted(found)
+        return sorted({*found, STORE_FILE} if path.rstrip("/") in self._disk.stores else found)
 
     def exists(self, path: str) -> bool:
         self._disk.check_device(path)
         path = path.rstrip("/") or "/"
-        return path in self._disk.names or path in self._disk.directories or path in self._disk.stores
+        return self.is_dir(path) or self._disk.find(path) is not None
 
     def is_dir(self, path: str) -> bool:
         path = path.rstrip("/") or "/"
@@ -487,7 +553,7 @@ class SimulatedFiles(Files):
 
     def size(self, path: str) -> int:
         self._disk.check_device(path)
-        inode = self._disk.names.get(path)
+        inode = self._disk.find(path)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return len(inode.seen)
@@ -501,7 +567,7 @@ class SimulatedFiles(Files):
 
     def rename(self, old: str, new: str) -> None:
         self._disk.call(f"rename {old} {new}", self._epoch, new)
-        if old in self._disk.stores:
+        if old in self._disk.stores and old not in self._disk.directories:
             self._disk.stores[new] = self._disk.stores.pop(old)
             return
         if old in self._disk.directories:
@@ -520,7 +586,11 @@ class SimulatedFiles(Files):
     def unlink(self, path: str) -> None:
         self._disk.call(f"unlink {path}", self._epoch, path)
         if path not in self._disk.names:
-            raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
+            if self._disk.find(path) is None:
+                raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
+            del self._disk.stores[_parent(path)]
+            self._disk.directories[_parent(path)] = None
+            return
         self._disk.free(len(self._disk.names.pop(path).seen))
 
     def remove_tree(self, path: str) -> None:
@@ -536,6 +606,10 @@ class SimulatedFiles(Files):
 
     def disk_usage(self, path: str) -> DiskUsage:
         self._disk.check_device(path)
+        disk = self._disk
+        if (root := disk.volume_of(path)) is not None and disk.is_mounted(path):
+            free = min(disk.free_bytes(root), disk.given_back if disk.is_full(path) else CAPACITY)
+            return DiskUsage(total=disk.volumes[root].size, usable=free, device=2 + list(disk.volumes).index(root))
         used = sum(len(inode.seen) for inode in self._disk.names.values())
         usable = self._disk.given_back if self._disk.is_full(path) else CAPACITY - used
         return DiskUsage(total=CAPACITY, usable=usable, device=1 if self._disk.is_mounted(path) else 0)

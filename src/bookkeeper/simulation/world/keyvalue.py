@@ -16,7 +16,7 @@ from typing import Any
 
 from ...runtime.api import KeyValueBatch, KeyValueStore
 from .disk import SimulatedDisk
-from .keyvalue_state import Change, KeyValueState
+from .keyvalue_state import STORE_FILE, Change, KeyValueState
 
 
 class SimulatedBatch(KeyValueBatch):
@@ -121,6 +121,12 @@ def open_store(disk: SimulatedDisk, path: str, options: Mapping[str, Any]) -> Ke
     """Open the key-value store at `path` of a disk."""
     disk.check_device(path, writes=not options.get("read_only"))
     state = disk.stores.get(path)
+    if (copy := disk.names.get(file := f"{path}/{STORE_FILE}")) is not None:
+        state = KeyValueState.decode(bytes(copy.seen), path)
+        if not options.get("read_only"):
+            disk.lose_file(file)
+            disk.directories.pop(path, None)
+            disk.stores[path] = state
     if state is None:
         state = disk.stores[path] = KeyValueState()
     return SimulatedKeyValueStore(disk, path, state, read_only=bool(options.get("read_only")))

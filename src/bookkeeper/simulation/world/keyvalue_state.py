@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import random
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
 from ...errors import CorruptStorageError
+
+STORE_FILE = "TABLES"
+"""The one file that a store's directory shows. A directory with a copy of that file opens as a copy of the store."""
 
 Change = tuple[str, bytes, bytes]
 """One change in a batch: `("put", key, value)`, `("delete", key, b"")`, or `("range", start, end)`, which deletes the
@@ -28,6 +32,22 @@ class KeyValueState:
     """The simulated write-ahead log: the write batches synced since the store was opened."""
     damaged_at: int | None = None
     """The position of the corrupt batch in the simulated write-ahead log (`log`); None if no batch is corrupt."""
+
+    def encode(self) -> bytes:
+        """Return the content of `STORE_FILE`."""
+        return json.dumps([self.damaged_at, {key.hex(): value.hex() for key, value in self.durable.items()}]).encode()
+
+    @classmethod
+    def decode(cls, data: bytes, path: str) -> KeyValueState:
+        """Load a copy of `STORE_FILE`. Raises `CorruptStorageError` if it is incomplete."""
+        try:
+            damaged_at, pairs = json.loads(data)
+            state = cls(durable={bytes.fromhex(key): bytes.fromhex(value) for key, value in pairs.items()})
+        except ValueError as error:
+            raise CorruptStorageError(f"{path}: a table file is damaged (simulated)") from error
+        state.damaged_at = damaged_at
+        state.forget_unsynced()
+        return state
 
     def open(self, path: str) -> None:
         """Open the store and merge its write-ahead log into `base`. Raises `CorruptStorageError` for a corrupt log."""

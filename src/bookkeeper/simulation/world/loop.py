@@ -21,6 +21,7 @@ import gc
 import hashlib
 import heapq
 import logging
+import math
 import random
 import sys
 import warnings
@@ -124,6 +125,31 @@ class SimulatedLoop(base_events.BaseEventLoop):
         self._timers_made += 1
         heapq.heappush(self._timers, (when, self._timers_made, timer))
         return timer
+
+    def idle_seconds(self) -> float:
+        """The virtual time until the next callback runs."""
+        timers = self._timers
+        while timers and timers[0][2]._cancelled:
+            heapq.heappop(timers)
+        if self._ready:  # type: ignore[attr-defined]
+            return 0.0
+        return timers[0][0] - self._virtual_now if timers else math.inf
+
+    def skip(self, seconds: float, horizon: float) -> None:
+        """Advance the clock at once, without the cost of the heartbeats and polls in between.
+
+        A machine's timers that are due within `horizon` move with the clock, so sessions stay alive and no request
+        times out. Other timers that become overdue fire in order: periodic work runs once, however long the skip.
+        """
+        near, timers = self._virtual_now + horizon, []
+        for when, number, timer in self._timers:
+            if not timer._cancelled:
+                moves = when <= near and timer._context.get(MACHINE) and not _is_input(timer)  # type: ignore[attr-defined]
+                timers.append((when + seconds * bool(moves), number, timer))
+        self._timers[:] = sorted(timers)
+        self._virtual_now += seconds
+        self._window = (self._virtual_now + 1.0, self.steps)
+        self._notes.append(self._virtual_now.hex())
 
     def _timer_handle_cancelled(self, handle: events.TimerHandle) -> None:
         """Do nothing: `_run_once` skips cancelled timers."""
