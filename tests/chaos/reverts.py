@@ -38,6 +38,7 @@ REVERTS = {
         "metadata.identity.ClusterPin.check": lambda self, found: None,
         "metadata.zookeeper.registration.ZooKeeperRegistry._follow_instance": _returning(None),
         "bookie.storage.gc.store_guard.StoreGuard.allows_deletion": _returning(True),
+        "bookie.storage.gc.store_guard.StoreGuard.keeps": lambda self, ledger_id: False,
     },
 }
 
