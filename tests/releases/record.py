@@ -1,8 +1,8 @@
 """Records a release for the compatibility tests: `python -m tests.releases.record COMMIT [PART...]`.
 
-Runs `surface.py`, `cluster.py`, `operated.py` and `extended.py` against the source of that commit and stores the
-results in `tests/data/releases`. The parts are `surface`, `cluster`, and with a cluster for each storage engine,
-`engines`, `operated` and `extended`; the default is all. Needs git, Java and the `test` extra. Never edit the results.
+Runs this package's programs against the source of that commit and stores the results in `tests/data/releases`. The
+parts are `surface`, `cluster`, and with a cluster for each storage engine, `engines`, `operated`, `extended` and
+`disks`; the default is all. Needs git, Java and the `test` extra. Never edit the results.
 """
 
 import os
@@ -43,10 +43,10 @@ def record(commit, parts):
             environment = {**os.environ, "PYTHONPATH": f"{source}:{HERE.parents[1]}"}
             return subprocess.check_output([sys.executable, *arguments], cwd=work, env=environment, text=True)
 
-        def store_cluster(name, module, *arguments):
+        def store_cluster(name, module, *arguments, folder=""):
             run(Path(scratch, name), "-m", f"{__package__}.{module}", *arguments)
             with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
-                archive.add(Path(scratch, name), ".", filter=portable)
+                archive.add(Path(scratch, name, folder), ".", filter=portable)
 
         assert run(Path(scratch), "-c", "import bookkeeper; print(bookkeeper.__file__)").startswith(scratch)
         if "surface" in parts:
@@ -58,7 +58,9 @@ def record(commit, parts):
         for part in ("operated", "extended"):
             for engine in ENGINES if part in parts else ():
                 store_cluster(f"{part}-{engine}", part, engine)
+        for engine in ENGINES if "disks" in parts else ():
+            store_cluster(f"disks-{engine}", "disks", engine, folder="states")
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated", "extended"])
+    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated", "extended", "disks"])
