@@ -180,7 +180,7 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/
 ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
 
 .PHONY: ci
-ci: ci-setup ## test-all, site, test-interop, then long tests until the time is up (about 68 minutes; CI_MINUTES=65; JDK, Maven)
+ci: ci-setup ## test-all, site, test-interop, then a shard of the long tests (about 68 minutes; CI_MINUTES=65; JDK, Maven)
 	$(BIN)/python -m tests.ci
 
 # --- Fault campaigns ---

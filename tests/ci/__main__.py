@@ -1,6 +1,7 @@
 """Runs the stages within a time limit, and lists the tests that it did not reach. See docs/testing.md."""
 
 import argparse
+import json
 import os
 import shlex
 import shutil
@@ -14,6 +15,7 @@ from pathlib import Path
 from . import order
 from .jobs import Job, run_jobs
 from .plugin import NOT_FINISHED, NOT_REACHED
+from .shards import SHARDS, STATE, Rotation
 
 ROOT = Path(__file__).parents[2]
 TARGETS = {"quick": "test", "standard": "test-standard", "site": "site", "interop": "test-interop"}
@@ -27,12 +29,14 @@ def parse_arguments():
     parser.add_argument("--paths", nargs="+", default=[], help="limit the long stage to these files and directories")
     parser.add_argument("--plan", action="store_true", help="print the order of the long stage, and run no test")
     for name, kind, default, meaning in (
-        ("minutes", float, 65, "start no test after this time"),
-        ("grace", float, 15, "stop running tests this many minutes later"),
+        ("minutes", float, 65, "start no long test after this time"),
+        ("grace", float, 20, "stop all running tests this many minutes later"),
         ("started", float, time.time(), "when set-up began, in seconds since 1970"),
         ("workers", int, 2, "processes in the long stage"),
         ("slice", float, 3, "minutes after which a file of long tests yields to the others"),
         ("base", str, None, "the commit since which packages count as changed"),
+        ("state", Path, STATE, "the file that remembers the next shard"),
+        ("shard", int, None, f"run this shard of long tests, from 0 to {SHARDS - 1}, and remember nothing"),
         ("seed", str, order.git(ROOT, "log", "-1", "--format=%cs"), "shuffles the long tests"),
     ):
         variable = f"CI_{name.upper()}"
@@ -42,8 +46,11 @@ def parse_arguments():
     options = parser.parse_args()
     if not (options.minutes > 0 and min(options.grace, options.slice) >= 0 and options.workers > 0):
         parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE and CI_SLICE must not be negative")
+    if options.shard not in (None, *range(SHARDS)):
+        parser.error(f"CI_SHARD must be between 0 and {SHARDS - 1}")
+    options.rotation = Rotation.load(options.state) if options.shard is None else Rotation(options.shard)
     try:
-        options.base = order.find_base(ROOT, options.base)
+        options.base = order.find_base(ROOT, options.base, options.rotation.passed_commit)
     except ValueError as error:
         parser.error(str(error))
     options.deadline = time.monotonic() + options.started - time.time() + 60 * options.minutes
@@ -52,50 +59,62 @@ def parse_arguments():
 
 
 def run_target(stage, options, scratch):
-    progress = scratch / stage
-    arguments = shlex.join([f"--deadline={options.deadline}", f"--progress={progress}"])
-    environ = {"PYTEST_ARGS": f"{os.getenv('PYTEST_ARGS', '')} {arguments}", "MAKEFLAGS": ""}
-    job = Job(f"make {TARGETS[stage]}", ["make", "--no-print-directory", TARGETS[stage]], progress, environ)
-    run_jobs([job], 1, options.deadline, options.cutoff)
+    """Run a required stage, which may use all the time up to the cutoff."""
+    progress, target = scratch / stage, TARGETS[stage]
+    argument = shlex.quote(f"--progress={progress}")
+    environ = {"PYTEST_ARGS": f"{os.getenv('PYTEST_ARGS', '')} {argument}", "MAKEFLAGS": ""}
+    job = Job(f"make {target}", ["make", "--no-print-directory", target], progress, environ, required=True)
+    run_jobs([job], 1, options.cutoff, options.cutoff)
     return [job]
 
 
 def plan_long(options, scratch):
-    """Return the finished job that listed the long tests, and a job for each of their files, in order."""
+    """Return the finished job that listed the long tests, and the jobs that run them, in order and with reasons."""
     progress = scratch / "long"
     command = [*LONG, "--collect-only", "-q", f"--progress={progress}", *options.paths]
     listing = Job("listing the long tests", command, progress)
     run_jobs([listing], 1, options.cutoff, options.cutoff)
-    if listing.state == "failed":
+    if listing.state != "passed":
         return listing, []
-    changed = order.changed_paths(ROOT, options.base)
-    print(f"CI_BASE={options.base} CI_SEED={options.seed}; changed packages:", *sorted(order.packages_of(changed)))
+    changed, rotation = order.changed_paths(ROOT, options.base), options.rotation
+    settings = f"CI_BASE={options.base} CI_SHARD={rotation.shard} CI_SEED={options.seed}"
+    print(f"{settings}; changed packages:", *sorted(order.packages_of(changed)))
     schedule = [f"--deadline={options.deadline}", f"--slice={60 * options.slice}", f"--shuffle-cases={options.seed}"]
     compiled = {"BOOKKEEPER_COMPILED": os.getenv("BOOKKEEPER_COMPILED", "auto")}
-    files, jobs = by_file(listing.tests), []
-    for index, path in enumerate(order.ordered(ROOT, files, changed, options.seed)):
+    due, planned = (rotation.current(listing.tests), set(rotation.overdue)), []
+    for index, (reason, path, ids) in enumerate(order.ordered(ROOT, listing.tests, changed, options.seed, *due)):
         progress = scratch / f"long-{index}"
-        command = [*LONG, *schedule, f"--progress={progress}", f"--basetemp={progress}.d", path]
+        (only := progress.with_suffix(".json")).write_text(json.dumps(ids))
+        command = [*LONG, *schedule, f"--only={only}", f"--progress={progress}", f"--basetemp={progress}.d", path]
         build = compiled if path.startswith("tests/interop/") else {}
-        priority = order.priority(ROOT, path, changed)
-        jobs.append(Job(path, command, progress, build, progress.with_suffix(".log"), files[path], priority))
-    return listing, jobs
+        log, tests = progress.with_suffix(".log"), dict.fromkeys(ids, NOT_REACHED)
+        planned.append(
+            (reason, Job(f"{path} ({reason})", command, progress, build, log, tests, order.PRIORITIES[reason]))
+        )
+    return listing, planned
 
 
-def run_long(options, scratch):
-    """Run each file in a process of its own."""
-    listing, jobs = plan_long(options, scratch)
+def run_long(options, scratch, earlier):
+    """Run each file in a process of its own, and leave the next shard to the next run."""
+    listing, planned = plan_long(options, scratch)
+    jobs, rotation = [job for _, job in planned], options.rotation
     run_jobs(jobs, options.workers, options.deadline, options.cutoff)
+    if jobs and not options.paths and options.shard is None:
+        rotation.advance({test_id: state for job in jobs for test_id, state in job.tests.items()})
+        if has_passed(earlier + jobs):
+            rotation.passed_commit = order.git(ROOT, "rev-parse", "HEAD")
+        rotation.save(options.state)
+        print(f"the next run takes shard {rotation.shard} of {SHARDS}, after {len(rotation.overdue)} overdue tests")
     return jobs or [listing]
 
 
 def print_plan(options):
     with tempfile.TemporaryDirectory(prefix="ci-") as scratch:
-        _, jobs = plan_long(options, Path(scratch))
+        _, planned = plan_long(options, Path(scratch))
     print("\norder  tests  reason    file")
-    for number, job in enumerate(jobs, 1):
-        print(f"{number:5}  {len(job.tests):5}  {'rotation' if job.priority else 'change':8}  {job.name}")
-    return 0 if jobs else 1
+    for number, (reason, job) in enumerate(planned, 1):
+        print(f"{number:5}  {len(job.tests):5}  {reason:8}  {job.command[-1]}")
+    return 0 if planned else 1
 
 
 def by_file(tests):
@@ -107,7 +126,7 @@ def by_file(tests):
 
 def omissions(job):
     """Describe what failed or did not run to its end."""
-    if job.state != "passed" and job.state not in job.tests.values():
+    if job.state != "passed" and (job.required or job.state not in job.tests.values()):
         yield f"{job.state}: {job.name}"
     for path, tests in by_file(job.tests).items():
         if set(tests.values()) == {NOT_REACHED}:
@@ -121,10 +140,10 @@ def count(jobs):
 
 
 def has_passed(jobs):
-    """Running out of time is no failure, unless `make test` is incomplete or no test has passed."""
+    """Running out of time is no failure, unless a required stage is incomplete or no test has passed."""
     allowed = ("passed", NOT_FINISHED, NOT_REACHED)
     return count(jobs)["passed"] > 0 and all(
-        job.state == "passed" if job.name == "make test" else job.state in allowed for job in jobs
+        job.state == "passed" if job.required else job.state in allowed for job in jobs
     )
 
 
@@ -140,7 +159,7 @@ def main():
     scratch = Path(tempfile.mkdtemp(prefix="ci-"))
     for stage in dict.fromkeys(options.stages):
         began = time.monotonic()
-        ran = run_long(options, scratch) if stage == "long" else run_target(stage, options, scratch)
+        ran = run_long(options, scratch, jobs) if stage == "long" else run_target(stage, options, scratch)
         times.append((stage, time.monotonic() - began, count(ran)))
         jobs += ran
     total, passed = count(jobs), has_passed(jobs)

@@ -31,6 +31,8 @@ class Job:
     """The state of each test."""
     priority: int = 0
     """Lower runs first. A job that has used up its time slice waits behind the others of its priority."""
+    required: bool = False
+    """Whether the run fails unless this job completes."""
     state: str = NOT_REACHED
     seconds: float = 0
 

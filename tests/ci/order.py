@@ -1,9 +1,13 @@
-"""Orders the files of long tests: changed files, then those of changed packages, then the rest."""
+"""Orders the long tests: changed files, then the tests that are due, then those of changed packages and the rest."""
 
 import hashlib
 import re
 import subprocess
+from collections import defaultdict
 from pathlib import Path
+
+PRIORITIES = {"changed": 0, "overdue": 0, "shard": 0, "package": 1, "other": 2}
+"""The reasons to run a test, in order. Equal priorities take turns, so a long changed file cannot starve the shard."""
 
 LONGEST = {f"tests/long/test_{name}.py" for name in ("benchmarks", "churn", "installs", "spark_versions")}
 """Each of these can occupy a worker for the whole stage, so a changed package does not move them forward."""
@@ -15,13 +19,13 @@ def git(root, *words):
     return done.stdout.strip() if done.returncode == 0 else ""
 
 
-def find_base(root, given=None):
-    """Return `given`, else the nearest earlier commit among `origin/main` and the recorded releases, else HEAD."""
+def find_base(root, given=None, passed=""):
+    """Return `given`, else the nearest earlier commit among `passed`, `origin/main` and the releases, else HEAD."""
     if given:
         if not (base := git(root, "merge-base", "HEAD", given)):
             raise ValueError(f"CI_BASE={given} shares no history with this clone: fetch it, or unset the variable")
         return base
-    names = ["origin/main", *(release.name for release in root.glob("tests/data/releases/*"))]
+    names = [passed, "origin/main", *(release.name for release in root.glob("tests/data/releases/*"))]
     bases = {git(root, "merge-base", "HEAD", name) for name in names} - {"", git(root, "rev-parse", "HEAD")}
     return min(bases, key=lambda base: int(git(root, "rev-list", "--count", f"{base}..HEAD")), default="HEAD")
 
@@ -40,16 +44,19 @@ def is_affected(path, source, packages):
     return bool(packages & (used | set(re.split(r"[/_.]", path))) if used else packages)
 
 
-def priority(root, path, changed):
-    """Return 0 for a changed file or one that tests a changed package, else 1."""
-    affected = path not in LONGEST and is_affected(path, Path(root, path).read_text(), packages_of(changed))
-    return 0 if affected or path in changed else 1
-
-
 def shuffle_key(seed, name):
     return hashlib.sha256(f"{seed} {name}".encode()).digest()
 
 
-def ordered(root, files, changed, seed):
-    """Sort `files` by priority, with the changed ones first. Ties are shuffled by `seed`."""
-    return sorted(files, key=lambda path: (path not in changed, priority(root, path, changed), shuffle_key(seed, path)))
+def ordered(root, test_ids, changed, seed, shard=(), overdue=()):
+    """Group the tests by reason and file, as sorted (reason, path, ids). Ties are shuffled by `seed`."""
+    paths = {test_id: test_id.partition("::")[0] for test_id in test_ids}
+    packages, groups = packages_of(changed), defaultdict(list)
+    affected = {
+        path for path in {*paths.values()} - LONGEST if is_affected(path, Path(root, path).read_text(), packages)
+    }
+    for test_id, path in paths.items():
+        applies = (path in changed, test_id in overdue, test_id in shard, path in affected, True)
+        groups[applies.index(True), path].append(test_id)
+    keys = sorted(groups, key=lambda key: (key[0], shuffle_key(seed, key[1])))
+    return [(list(PRIORITIES)[rank], path, groups[rank, path]) for rank, path in keys]

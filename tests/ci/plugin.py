@@ -1,4 +1,4 @@
-"""The pytest options `--stage`, `--deadline`, `--progress`, `--slice` and `--shuffle-cases`."""
+"""The pytest options `--stage`, `--only`, `--deadline`, `--progress`, `--slice` and `--shuffle-cases`."""
 
 import json
 import os
@@ -17,6 +17,7 @@ TOO_LATE = "the time limit has passed"
 
 def pytest_addoption(parser):
     parser.addoption("--stage", choices=STAGES, help="of the tests that -m selects, run only those of this stage")
+    parser.addoption("--only", type=Path, help="run only the tests whose ids this JSON file lists")
     parser.addoption("--deadline", type=float, help="start no test after this value of time.monotonic()")
     parser.addoption("--progress", type=Path, help="append each change of a test's state to this file")
     parser.addoption("--slice", type=float, help="resume the tests in --progress, and start none after so many seconds")
@@ -47,6 +48,9 @@ def pytest_collection_modifyitems(config, items):
 
     if config.option.stage:
         select(config, items, is_selected)
+    if config.option.only:
+        listed = set(json.loads(config.option.only.read_text()))
+        select(config, items, lambda item: item.nodeid in listed)
     if seed := config.option.shuffle_cases:
         tests = (cases for _, cases in groupby(items, lambda item: item.nodeid.partition("[")[0]))
         items[:] = [item for cases in tests for item in sorted(cases, key=lambda item: shuffle_key(seed, item.nodeid))]

@@ -1,14 +1,16 @@
 """The time limit, with real pytest processes and a clock that the sample tests advance."""
 
 import fcntl
+import math
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from . import jobs
-from .__main__ import ROOT, has_passed, omissions
+from .__main__ import ROOT, TARGETS, has_passed, omissions, run_target
 from .jobs import Job, next_job, run_jobs
 
 DEADLINE, CUTOFF = 1, 2
@@ -43,10 +45,10 @@ def test_late(): pass
 """
 
 
-def pytest_job(name, *options):
+def pytest_job(name, *options, required=False):
     command = [sys.executable, "-m", "pytest", "-p", "tests.ci.plugin", "--progress=progress", "--basetemp=tmp"]
     environ = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    return Job(name, [*command, *options], Path("progress"), environ, Path("log"))
+    return Job(name, [*command, *options], Path("progress"), environ, Path("log"), required=required)
 
 
 @pytest.fixture
@@ -55,9 +57,9 @@ def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(jobs, "CLEANUP_SECONDS", 0.1)
 
-    def run(source, *options, name="sample"):
+    def run(source, *options, required=False):
         Path("test_it.py").write_text(source)
-        both = [pytest_job(name, *options), Job("next", ["false"], Path("none"))]
+        both = [pytest_job("sample", *options, required=required), Job("next", ["false"], Path("none"))]
         run_jobs(both, 1, DEADLINE, CUTOFF, clock=lambda: len(list(tmp_path.glob("tick-*"))))
         return has_passed(both), [line for job in both for line in omissions(job)]
 
@@ -72,8 +74,25 @@ def test_nothing_starts_after_the_deadline(run, options):
     assert run(PASSES_THE_DEADLINE, *options) == (True, listed)
 
 
-def test_the_quick_stage_must_finish(run):
-    assert not run(PASSES_THE_DEADLINE, name="make test")[0]
+@pytest.mark.parametrize("stage", TARGETS)
+@pytest.mark.parametrize("in_time", [True, False])
+def test_a_required_stage_may_pass_the_deadline_but_must_finish(stage, in_time, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("Makefile").write_text(f"{TARGETS[stage]}:\n\techo $$PYTEST_ARGS > arguments\n")
+    options = SimpleNamespace(deadline=0, cutoff=math.inf if in_time else 0)
+    other = Job("other", [], Path(), tests={"test": "passed"}, state="passed")
+    assert has_passed([other, *run_target(stage, options, tmp_path)]) == in_time
+    assert not in_time or "--deadline" not in Path("arguments").read_text()
+
+
+def test_a_required_stage_that_is_cut_off_fails_the_run(run):
+    assert not run(HANGS.format(passes=True), required=True)[0]
+
+
+def test_only_the_listed_tests_run(run):
+    Path("ids").write_text('["test_it.py::test_case[b]"]')
+    run(RECORDS_ITS_CASES.format(cases=["a", "b", "c"]), "--only=ids")
+    assert Path("order").read_text().split() == ["b"]
 
 
 @pytest.mark.parametrize("passes", [True, False])
