@@ -158,6 +158,23 @@ def unrestored(picture: Picture) -> Finding | None:
     )
 
 
+def damaged(picture: Picture) -> Finding | None:
+    found = {bookie: health for bookie, health in sorted(picture.health.items()) if health.damaged}
+    if not found:
+        return None
+    return Finding(
+        "entries-damaged",
+        Severity.WARNING,
+        "; ".join(
+            f"{bookie} cannot read entries of {_counted(health.damaged_count, 'ledger')} "
+            f"({', '.join(map(str, health.damaged))}{', ...' * (health.damaged_count > len(health.damaged))})"
+            for bookie, health in found.items()
+        ),
+        "a writable bookie fetches them from the other replicas, so keep all bookies running. If this stays, see the "
+        "bookie's log: put a missing entry log back, or replace a failing disk",
+    )
+
+
 def misplaced(picture: Picture) -> Finding | None:
     return _ledgers(
         picture.ledgers.misplaced,
@@ -708,6 +725,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     certificates,
     too_few,
     refilling,
+    damaged,
     last_copy,
     short,
     misplaced,
