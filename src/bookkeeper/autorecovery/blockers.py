@@ -38,7 +38,7 @@ class Blockers:
         except NoSuchLedger:
             return ""
         available = await self._repair.standing.available()
-        return next(self._obstacles(record, available), "") or await self._unreadable(record)
+        return await self._obstacle(record, available) or await self._unreadable(record)
 
     async def unexplained(self, ledger_id: int) -> str:
         """Return advice for a ledger that makes no progress although `reason` finds nothing. Raises `MetadataError`."""
@@ -52,21 +52,22 @@ class Blockers:
             if self._bookie in fragment.ensemble:
                 yield Damage(fragment, frozenset({fragment.ensemble.index(self._bookie)}))
 
-    def _obstacles(self, record: LedgerMetadata, available: frozenset[BookieId]) -> Iterator[str]:
-        """Yield the obstacles to repair that the metadata shows, the most serious first."""
+    async def _obstacle(self, record: LedgerMetadata, available: frozenset[BookieId]) -> str:
+        """Return the most serious obstacle to repair that the metadata and the free space show, or ""."""
         lost = [bookie for bookie in record.last_ensemble[1] if bookie not in available]
         if beyond_recovery(record, lost):
-            yield (
+            return (
                 "too few of its bookies are left to recover it; restart one, or accept the loss of its end with "
                 f"`bookkeeper losses {record.ledger_id} --gone {','.join(lost)} --apply`"
             )
         for damage in self._damages(record):
             if not damage.fragment.fewest_copies(available):
-                yield "some entries have no copy on a running bookie; restart one, or see `bookkeeper losses`"
-            if not self._repair.replaceable(record, damage):
-                yield "no spare bookie can take its copies; add a writable bookie"
+                return "some entries have no copy on a running bookie; restart one, or see `bookkeeper losses`"
+            if not await self._repair.replaceable(record, damage):
+                return "no spare bookie can take its copies; add a writable bookie with free space"
         if not record.closed and self._bookie in lost:
-            yield "it is open; it will be closed after openLedgerRereplicationGracePeriod"
+            return "it is open; it will be closed after openLedgerRereplicationGracePeriod"
+        return ""
 
     async def _unreadable(self, record: LedgerMetadata) -> str:
         for damage in self._damages(record):

@@ -23,6 +23,7 @@ from .auditor import RETRY_SECONDS, Auditor
 from .checker import LedgerChecker
 from .copying.pace import Pace
 from .repair import Repair
+from .space import Space
 from .worker import ReplicationWorker
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,7 @@ def repair_with(
         pace=pace or Pace(runtime, config.replicationRateByBytes, time_share),
         first_stretch=config.rereplicationEntryBatchSize,
         flush_seconds=config.flushInterval / 1000,
+        space=Space(config, driver, client),
     )
 
 

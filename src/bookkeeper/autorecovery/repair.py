@@ -3,6 +3,7 @@
 Theory of operation
 
 - A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`).
+- A target must have room for the copy (`space`). The last copy of an entry may use more of it than others.
 - Fragments to which something may still be added are not moved: see `worker`.
 - Every running member gets the entries that it lacks in place (`fill_gaps`). The mark cannot say which do: it may name
   a bookie's former id, or only one of several.
@@ -21,8 +22,10 @@ import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from ..client.client import BookKeeper
+from ..client.placement.usage import replica_sizes
 from ..client.reads.replicas import Replicas
 from ..errors import (
     BKError,
@@ -46,6 +49,7 @@ from .gaps import GapFinder
 from .locks import LockLostError, use_lock
 from .mover import Mover
 from .moves import Choose, differences, misplaced, possible_targets, targets
+from .space import Space
 from .standing import Standing
 from .stats import WorkerStats
 
@@ -68,12 +72,14 @@ class Repair:
         pace: Pace,
         first_stretch: int,
         flush_seconds: float,
+        space: Space,
     ) -> None:
         self._driver = driver
         self._client = client
         self._context = client.context
         self._flush_seconds = flush_seconds
         self._checker = checker
+        self._space = space
         self._pace = pace
         self._first_stretch = first_stretch
         self.standing = Standing(driver, client.context)
@@ -209,13 +215,19 @@ class Repair:
                 continue  # its bookie returned while earlier fragments were copied, so it needs a new check
             writable = await self.standing.writable() - damage.silent
             try:
-                chosen = possible_targets(damage.fragment, damage.bad, self._choice(record), writable)
-                record = await mover.move(record, {damage.fragment: chosen}, damage.bookies)
+                chosen = await self._possible_targets(record, damage, writable)
+                record = await self._move(mover, record, damage, chosen)
                 repaired += 1
             except BookKeeperError as error:
                 self._failed(damage.fragment, error)
         self.stats.NUM_FULL_OR_PARTIAL_LEDGERS_REPLICATED += bool(repaired)
         return repaired
+
+    async def _move(
+        self, mover: Mover, record: LedgerMetadata, damage: Damage, chosen: Mapping[int, BookieId]
+    ) -> LedgerMetadata:
+        with self._space.reserved(chosen.values(), _replica_size(record, damage.fragment)):
+            return await mover.move(record, {damage.fragment: chosen}, damage.bookies)
 
     def _failed(self, fragment: Fragment, error: BookKeeperError) -> None:
         """Count and log a fragment's failed repair. Re-raises a `MetadataError`."""
@@ -243,8 +255,13 @@ class Repair:
             except (NotEnoughBookiesError, IncorrectParameterError) as error:
                 log.info("ledger %d has no better placement at present: %s", fragment.ledger_id, error)
                 continue
+            new, size = set(ensemble).difference(fragment.ensemble), _replica_size(record, fragment)
+            if lacking := await self._space.lacking(sorted(new), size, self._space.limits.repair):
+                log.info("ledger %d stays misplaced: %s lacks space", fragment.ledger_id, ", ".join(lacking))
+                continue
             try:
-                record = await mover.move(record, {fragment: differences(fragment, ensemble)})
+                with self._space.reserved(new, size):
+                    record = await mover.move(record, {fragment: differences(fragment, ensemble)})
                 done += 1
             except BookKeeperError as error:
                 self._failed(fragment, error)
@@ -257,12 +274,45 @@ class Repair:
     ) -> dict[int, BookieId]:
         """Choose a replacement bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
         await self.standing.writable()  # refreshes the placement policy's bookies and groups
-        return targets(damage.fragment, damage.bad, self._choice(record, excluded))
+        pick = partial(targets, damage.fragment, damage.bad)
+        return await self._with_room(record, damage.fragment, pick, self._space.limits.last_copy, excluded)
 
-    def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
-        """The bad bookies for which the placement policy has a spare."""
+    async def _possible_targets(
+        self, record: LedgerMetadata, damage: Damage, writable: Collection[BookieId]
+    ) -> dict[int, BookieId]:
+        fragment, limits = damage.fragment, self._space.limits
+        is_last = fragment.fewest_copies(set(fragment.ensemble).difference(damage.bookies)) <= 1
+        pick = partial(possible_targets, fragment, damage.bad, writable=writable)
+        return await self._with_room(record, fragment, pick, limits.last_copy if is_last else limits.repair)
+
+    async def _with_room(
+        self,
+        record: LedgerMetadata,
+        fragment: Fragment,
+        pick: Callable[[Choose], dict[int, BookieId]],
+        limit: float,
+        excluded: Collection[BookieId] = (),
+    ) -> dict[int, BookieId]:
+        """Pick targets that a copy does not fill beyond `limit`. Raises `NotEnoughBookiesError`, `MetadataError`."""
+        crowded: list[BookieId] = []
+        while True:
+            try:
+                chosen = pick(self._choice(record, [*excluded, *crowded]))
+            except NotEnoughBookiesError as error:
+                if not crowded:
+                    raise
+                raise NotEnoughBookiesError(
+                    f"the copy would fill {', '.join(crowded)} beyond {limit:.1%}; free space, or add a bookie"
+                ) from error
+            new = [bookie for bookie in chosen.values() if bookie not in (*fragment.ensemble, *crowded)]
+            if not (lacking := await self._space.lacking(new, _replica_size(record, fragment), limit)):
+                return chosen
+            crowded += lacking
+
+    async def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
+        """The bad bookies for which the placement policy has a spare with room. Raises `MetadataError`."""
         try:
-            chosen = possible_targets(damage.fragment, damage.bad, self._choice(record), ())
+            chosen = await self._possible_targets(record, damage, ())
         except NotEnoughBookiesError:
             return []
         return [damage.fragment.ensemble[index] for index in chosen]
@@ -288,7 +338,7 @@ class Repair:
 
         Raises `NotEnoughBookiesError`, and as `Mover.move`.
         """
-        return await mover.move(record, {damage.fragment: await self.targets(record, damage, excluded)}, damage.bookies)
+        return await self._move(mover, record, damage, await self.targets(record, damage, excluded))
 
     async def mend(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
         """Rewrite the confirmed entries `first` to `last` on the bookie at an index. Changes no metadata.
@@ -301,7 +351,7 @@ class Repair:
     def _copier(self, record: LedgerMetadata) -> Copier:
         replicas = Replicas(self._context, record, digest_of(record))
         key = master_key(record.password or b"")
-        return Copier(self._context, replicas, key, self._pace, self._first_stretch, self.stats)
+        return Copier(self._context, replicas, key, self._pace, self._first_stretch, self.stats, self._space)
 
     async def copy(
         self,
@@ -347,3 +397,9 @@ class Repair:
             if bookie not in replicas.bookies(entry_id) and (await replicas.one(bookie, entry_id)).ok:
                 return bookie
         return None
+
+
+def _replica_size(record: LedgerMetadata, fragment: Fragment) -> int:
+    """Estimate the bytes of one replica of a fragment. An open ledger's length is unknown, so that is a lower bound."""
+    size = dict(zip(record.ensembles, replica_sizes(record), strict=True)).get(fragment.first, 0)
+    return size if record.closed else max(size, 1)

@@ -14,9 +14,9 @@ the mark if nothing is missing. The store removes it only if nobody has marked t
   before and after that, and a spare exists both times, the ledger is recovered, which fences the writer. Without a
   spare, fencing would gain no copy. The mark stays, and whoever takes it next finds a closed ledger. No ledger is
   recovered between a metadata restore and `resume-gc`, because its ensemble may be outdated.
-- *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to
-  `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
-  at once. It pauses only when the metadata store or the worker itself fails.
+- *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to a minute
+  or `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next
+  ledger at once. It pauses only when the metadata store or the worker itself fails.
 - *Restarts.* A ledger that lacks only a cleanly stopped bookie waits for it, for a limited time (`restarts`).
 - *Moves* add their bookies to the mark, so the second examination confirms them (`mover`).
 - *A lost lock* ends the work on its ledger at once: another worker may have it.
@@ -60,6 +60,9 @@ MOST_KEPT = 2000
 
 FIRST_WAIT_SHARE = 32
 """The lock of a ledger that failed once is kept for one part in so many of the longest wait."""
+
+DEFAULT_LONGEST_WAIT_SECONDS = 55.0
+"""Applies unless `lockReleaseOfFailedLedgerGracePeriod` is set. Most causes of a failure end without an event."""
 
 QUIET_SECONDS = 10.0
 """Longer than the interval at which a writer that skips a bookie renews its ledger's mark."""
@@ -237,7 +240,7 @@ class ReplicationWorker:
         writable = await self._repair.standing.writable()
         at_risk = [damage for damage in damages if not damage.fragment.settled]
         at_risk += [Damage(fragment, fragment.gone(writable)) for fragment in open_end(record, last_confirmed)]
-        return {bookie for damage in at_risk for bookie in self._repair.replaceable(record, damage)}
+        return {bookie for damage in at_risk for bookie in await self._repair.replaceable(record, damage)}
 
     # --- locks that are kept ---
 
@@ -248,7 +251,9 @@ class ReplicationWorker:
         while len(self._failures) > MOST_KEPT:
             self._failures.popitem(last=False)
         longest = self._config.lockReleaseOfFailedLedgerGracePeriod
-        return float(min(longest, longest // FIRST_WAIT_SHARE << min(failures, 5))) / 1000
+        seconds = float(min(longest, longest // FIRST_WAIT_SHARE << min(failures, 5))) / 1000
+        is_set = "lockReleaseOfFailedLedgerGracePeriod" in self._config.model_fields_set
+        return seconds if is_set else min(seconds, DEFAULT_LONGEST_WAIT_SECONDS)
 
     def _keep(self, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool | None]]) -> None:
         """Keep a lock while `work` runs in the background, then release it. A true result also removes the mark."""

@@ -14,6 +14,7 @@ from ..bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
 from ..client.placement.usage import capacities
 from ..metadata.restores import UNREPORTED_REMEDY, HoldStatus
 from ..types import is_loopback
+from .headroom import present_shortage, worst_shortage
 from .picture import EXAMPLES, Kind, Picture
 
 OLD_MARK_SECONDS = 3600
@@ -581,6 +582,30 @@ def full(picture: Picture) -> Finding | None:
     )
 
 
+def no_headroom(picture: Picture) -> Finding | None:
+    if (shortage := worst_shortage(picture)) is None:
+        return None
+    return Finding(
+        "no-headroom",
+        Severity.WARNING,
+        f"the loss of {shortage.machine} could not be repaired: it holds {shortage.needed >> 20:,} MB, and the others "
+        f"have {shortage.room >> 20:,} MB free below {picture.worth.full:.0%}",
+        "add bookies or disks, or delete ledgers; see docs/sizing.md",
+    )
+
+
+def repair_needs_space(picture: Picture) -> Finding | None:
+    if not picture.marked.count or (shortage := present_shortage(picture)) is None:
+        return None
+    return Finding(
+        "repair-needs-space",
+        Severity.WARNING,
+        f"repair cannot finish: {shortage.machine} held {shortage.needed >> 20:,} MB, and the running bookies have "
+        f"{shortage.room >> 20:,} MB free below {picture.worth.full:.0%}",
+        f"{_return_of(picture)}, add bookies or disks, or delete ledgers. Repair then continues by itself",
+    )
+
+
 def unbalanced(picture: Picture) -> Finding | None:
     sizes = capacities({bookie: seen.total for bookie, seen in picture.bookies.items()}, picture.services)
     usage = {bookie: picture.ledgers.stored[bookie] / size for bookie, size in sorted(sizes.items()) if size}
@@ -740,6 +765,8 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     out_of_inodes,
     read_only,
     full,
+    repair_needs_space,
+    no_headroom,
     repair_off,
     nobody_repairs,
     marked,

@@ -19,6 +19,8 @@ def requests(cluster, kind):
 
 async def test_retry_writes_nothing_while_the_failed_entry_is_unreadable(cluster):
     """FX-67."""
+    for bookie in cluster.bookies:
+        bookie.space = (1 << 30, 1 << 29)
     ledger = await make_ledger(cluster, 300, quorums=(2, 2, 2))
     lost, other = ledger.bookies
     intact = other.ledger(ledger.id).entries[290]

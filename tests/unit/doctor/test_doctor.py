@@ -19,7 +19,7 @@ from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.shell import COMMANDS
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.copies import copies_left
-from bookkeeper.doctor.findings import CHECKS, Finding, Severity, examine
+from bookkeeper.doctor.findings import CHECKS, Finding, Severity, examine, repair_needs_space
 from bookkeeper.doctor.look import look, sort_in
 from bookkeeper.doctor.picture import EXAMPLES, BookieSeen, Kind, Ledgers, Picture, Worth
 from bookkeeper.errors import CorruptMetadata
@@ -108,6 +108,15 @@ def kind(*ledgers: int) -> Kind:
 
 
 SLOW = SOUND.bookies | {B: BookieSeen(2.0, 100, 60)}
+
+
+def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Picture:
+    """A cluster of bookies with 100 bytes each, whose ledgers have ensembles of `width`."""
+    names, ledgers = frozenset(stored), Ledgers(newest_width=width, stored=Counter(stored), bookies=set(stored))
+    bookies = dict.fromkeys(stored, BookieSeen(0.001, 100, 100 - used))
+    return replace(SOUND, writable=names, cookies=names, bookies=bookies, ledgers=ledgers)
+
+
 CASES: dict[str, tuple[Picture, Severity]] = {
     "not-initialised": (Picture(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
@@ -160,6 +169,8 @@ CASES: dict[str, tuple[Picture, Severity]] = {
         Severity.WARNING,
     ),
     "nearly-full": (replace(SOUND, bookies=SOUND.bookies | {B: BookieSeen(0.1, 100, 5)}), Severity.WARNING),
+    "entries-damaged": (replace(SOUND, health={A: Health(damaged_count=1, damaged=[7])}), Severity.WARNING),
+    "no-headroom": (holding({A: 51, B: 51, C: 51, D: 51}, 2), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),
     "marked": (replace(SOUND, marked=kind(4), oldest_mark_ms=99 * DAY_MS), Severity.WARNING),
@@ -203,7 +214,23 @@ def test_a_small_cluster_whose_ledgers_fit_is_no_danger() -> None:
 
 def test_every_check_has_a_case() -> None:
     found = {check for picture, _ in CASES.values() for check in CHECKS if check(picture) is not None}
-    assert found == set(CHECKS)
+    assert found | {repair_needs_space} == set(CHECKS)  # which never comes alone
+
+
+def test_repair_that_cannot_finish_names_the_lost_bookie() -> None:
+    picture = replace(holding(dict.fromkeys(BOOKIES, 50), 3), marked=kind(4), writable=frozenset((A, B, C)))
+    assert repair_needs_space(picture) is None
+    del picture.bookies[D]
+    finding = repair_needs_space(picture)
+    assert finding is not None
+    assert finding.advice.startswith(f"start {D} again")
+
+
+def test_headroom_is_judged_by_machine_and_only_where_repair_is_possible() -> None:
+    assert not examine(holding(dict.fromkeys(BOOKIES, 45), 2))
+    assert not examine(holding(dict.fromkeys((A, B, C), 75), 3))
+    (finding,) = examine(holding(dict.fromkeys((A, BookieId("b0:3182"), B, C), 45), 2))
+    assert "the loss of b0 could not be repaired" in finding.what
 
 
 def test_the_worst_comes_first_and_ledgers_are_named() -> None:

@@ -28,6 +28,7 @@ from ...runtime import TaskScope
 from ...types import BookieId, WriteFlag
 from ..fragments import Fragment
 from ..moves import copies
+from ..space import Space
 from ..stats import WorkerStats
 from .pace import Pace
 from .sources import Sources
@@ -74,6 +75,7 @@ class Copier:
         pace: Pace,
         first_stretch: int,
         stats: WorkerStats,
+        space: Space | None = None,
     ) -> None:
         """`first_stretch` is the number of entries in the first batch, before their sizes are known."""
         self._context = context
@@ -82,6 +84,7 @@ class Copier:
         self._pace = pace
         self._first_stretch = first_stretch
         self._stats = stats
+        self._space = space
         self.progress = Progress()
 
     async def copy(
@@ -94,7 +97,7 @@ class Copier:
         """Copy what these indexes of a fragment must hold to the bookies chosen for them, or `only` part of it.
 
         `avoided` are asked last. Raises `ReadError` for an entry that no bookie gives, and the `BKError` of a bookie
-        that does not take its copy.
+        that does not take its copy or has no room for it.
         """
         targets = _Targets(self._context, fragment.ledger_id, self._master_key)
         tasks = TaskScope(self._context.runtime, "copier", lambda *_: None)  # the caller reports the failure
@@ -158,9 +161,12 @@ class Copier:
             raise
 
     async def _write(self, targets: _Targets, stretch: Stretch) -> None:
+        by_bookie = {bookie: [len(stretch.entries[i]) for i in wanted] for bookie, wanted in stretch.needed.items()}
+        if self._space is not None:
+            await self._space.take({bookie: sum(each) for bookie, each in by_bookie.items()})
         started = self._context.runtime.now()
         await targets.write(stretch)
-        sizes = [len(stretch.entries[entry]) for wanted in stretch.needed.values() for entry in wanted]
+        sizes = [size for each in by_bookie.values() for size in each]
         seconds = self._context.runtime.now() - started
         self._stats.written(sizes, seconds)
         self._pace.took(stretch.read_seconds + seconds)

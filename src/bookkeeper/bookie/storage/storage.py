@@ -26,6 +26,7 @@ from typing import TypeVar
 from ...config import ServerConfiguration
 from ...errors import NoLedgerError
 from ...metadata.api import MetadataDriver
+from ...metadata.restores import RestoreRecords
 from ...protocol.batches import AddBatch
 from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Runtime
@@ -113,6 +114,10 @@ class LedgerStorage:
         keeps: Callable[[int], bool] = lambda _: False,
     ) -> None:
         """Enable garbage collection of ledgers that were deleted from `metadata`. Call before `start`."""
+
+        async def is_restored() -> bool:
+            return await RestoreRecords(metadata, await metadata.admin.instance_id()).hold_or_suspicion() is not None
+
         self._ledger_collector = LedgerCollector(
             self._runtime,
             self._configuration,
@@ -123,6 +128,7 @@ class LedgerStorage:
             may_delete,
             is_registered=metadata.registration.is_registered,
             keeps=keeps,
+            is_restored=is_restored,
         )
 
     def start(self) -> None:

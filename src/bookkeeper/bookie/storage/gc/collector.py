@@ -282,6 +282,8 @@ class GarbageCollector:
     async def collect(self) -> None:
         """Run one garbage collection pass, with any compaction that is due. Raises `BookKeeperError`, `OSError`."""
         forced, urgent = self._forced, self._pressure >= Pressure.URGENT
+        if self.ledgers is not None and forced:
+            self.ledgers.hurry(now=True)
         try:
             await self._reclaim()
             if not self.outside_hours:
@@ -297,6 +299,8 @@ class GarbageCollector:
         """Delete the ledgers that this bookie no longer needs, and then the entry logs that hold no live ledger."""
         self._reclaimed = self._runtime.now()
         if self.ledgers is not None:
+            if self._pressure >= Pressure.TIGHT:
+                self.ledgers.hurry(now=False)
             await self.ledgers.collect()
         await self._free_logs()
 

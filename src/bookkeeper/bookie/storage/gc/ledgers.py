@@ -9,7 +9,8 @@ A mistake here loses data permanently, so each of the two reasons to delete a le
   replication lock, so no replication to this bookie is in progress. All its bookies must be registered, because an
   unregistered one may be lost, or may be this bookie under an earlier id. It must not be marked as
   under-replicated: during a move or after a metadata restore, this copy may be the only one. The ledger's end is made
-  durable first (`server.fencing`).
+  durable first (`server.fencing`). The search for such ledgers is daily, unless space is short or an operator asks.
+  It is never brought forward while a restore of the store is known or suspected.
 
 Finally, `store_guard` must confirm that the store was not rolled back. Each deletion is logged with its reason.
 
@@ -48,6 +49,10 @@ DELETE_AT_ONCE = 200
 
 FREE_AFTER = 50 * DELETE_AT_ONCE
 
+EARLY_SECONDS, EARLY_PAUSE_FACTOR = 30.0, 10
+"""While space is short, a search for over-replicated ledgers is followed by a pause of `EARLY_SECONDS`, or of this many
+times its duration if that is longer. This limits the load on the metadata store."""
+
 
 class Revision(NamedTuple):
     """A state of a local ledger. Any add changes it, except one that replaces an entry in the write cache."""
@@ -85,9 +90,14 @@ class LedgerCollector:
         *,
         is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
         keeps: Callable[[int], bool] = lambda _: False,
+        is_restored: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         """Create the collector. `allowed` returns False while deleting is unsafe because the metadata store was rolled
-        back, and `keeps` names exceptions to it. `is_registered` says whether another bookie is up."""
+        back, and `keeps` names exceptions to it. `is_registered` says whether another bookie is up, and
+        `is_restored` whether a restore is known or suspected."""
+        self._is_restored = is_restored
+        self._hurried = False
+        self._early_from = float("-inf")
         self._keeps = keeps
         self._is_registered = is_registered
         self._allowed = allowed
@@ -113,14 +123,23 @@ class LedgerCollector:
         self._rate.rate = configuration.gcMetadataOpRateLimit
         self._overreplicated_interval = configuration.gcOverreplicatedLedgerWaitTime / 1000
 
+    def hurry(self, *, now: bool) -> None:
+        """Search for over-replicated ledgers in the next pass; unless `now`, only if the last search is not recent."""
+        self._hurried |= now or self._runtime.now() >= self._early_from
+
     async def collect(self) -> None:
         """Run one pass of ledger garbage collection. Raises `MetadataError` if the store's ledgers cannot be listed."""
-        if 0 < self._overreplicated_interval < self._runtime.now() - self.last:
+        began, hurried, self._hurried = self._runtime.now(), self._hurried, False
+        due = self._overreplicated_interval < began - self.last
+        if self._overreplicated_interval > 0 and (due or hurried):
             try:
-                await self._collect_overreplicated()
+                if due or not await self._after_restore():
+                    await self._collect_overreplicated(early=not due)
+                    self.last = self._runtime.now()
             except MetadataError as error:
                 log.warning("over-replicated ledgers are kept for now: %s", error)
-            self.last = self._runtime.now()
+            ended = self._runtime.now()
+            self._early_from = ended + max(EARLY_SECONDS, EARLY_PAUSE_FACTOR * (ended - began))
         candidates = await self._select(await self._unlisted(), self._is_deleted)
         if not candidates or not await self._may_delete():
             return
@@ -186,7 +205,10 @@ class LedgerCollector:
 
     # --- over-replicated ledgers ---
 
-    async def _collect_overreplicated(self) -> None:
+    async def _after_restore(self) -> bool:
+        return self._is_restored is not None and await self._is_restored()
+
+    async def _collect_overreplicated(self, *, early: bool = False) -> None:
         if self._underreplication is None:
             return
         ends: dict[int, int] = {}
@@ -207,9 +229,9 @@ class LedgerCollector:
         for ledger_id in surplus:
             await self._rate.take(1)
             with suppress(LockHeld):
-                await self._drop(self._underreplication, ledger_id, ends[ledger_id])
+                await self._drop(self._underreplication, ledger_id, ends[ledger_id], early=early)
 
-    async def _drop(self, marks: UnderreplicationStore, ledger_id: int, end: int) -> None:
+    async def _drop(self, marks: UnderreplicationStore, ledger_id: int, end: int, *, early: bool) -> None:
         revision = self._storage.revision(ledger_id)
         if revision is None or revision.cached or await marks.is_locked(ledger_id):
             return
@@ -219,6 +241,7 @@ class LedgerCollector:
                 await self._end_if_surplus(ledger_id, fresh=True) == end
                 and await marks.info(ledger_id) is None
                 and await self._may_delete()
+                and not (early and await self._after_restore())
                 and not self._keeps(ledger_id)
                 and not lock.lost.is_set()
                 and self._storage.revision(ledger_id) == revision

@@ -1,0 +1,132 @@
+"""Keeps copies from filling a bookie until it is read-only (spec autorecovery-admin §4.8).
+
+Otherwise the loss of one bookie would stop all writes in a well-filled cluster, even after its return. Three limits lie
+between `diskUsageWarnThreshold` and `diskUsageThreshold`: repair chooses a target only up to the first, the last copy
+of an entry may use the space up to the second, and any copy in flight ends at the third.
+
+A bookie's free space does not show what it has yet to flush, so this process adds what it has recently written there or
+is about to. The distance between the limits absorbs the copies of other processes, and wrong estimates.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from ..bookie.node.disk_report import DiskReport, read_reports
+from ..bookie.storage.engines import DB
+from ..client.client import BookKeeper
+from ..config import ServerConfiguration
+from ..errors import CorruptMetadata, NoSuchBookie, NotEnoughBookiesError
+from ..metadata.api import MetadataDriver
+from ..types import BookieId
+
+MEASURE_SECONDS = 1.0
+"""How long a measurement is used, and how long a bookie gets to respond to a request for one."""
+
+FLUSH_SECONDS = 5.0
+"""The time allowed for a flush, after `flushInterval`."""
+
+
+class Limits(NamedTuple):
+    """Used fractions of a target's disk."""
+
+    repair: float
+    last_copy: float
+    in_flight: float
+
+    @classmethod
+    def of(cls, config: ServerConfiguration) -> Limits:
+        full = config.diskUsageThreshold
+        margin = max(full - config.diskUsageWarnThreshold, full / 50)
+        return cls(full - margin, full - margin / 2, full - margin / 5)
+
+
+class _Measurement(NamedTuple):
+    at: float
+    disks: list[tuple[int, int]]
+    """The total and used bytes of each disk that a copy may go to. Empty if the bookie did not respond."""
+    almost_full: bool
+    """Whether the bookie says so, by its own thresholds."""
+
+
+class Space:
+    """Tracks how much more each bookie can take."""
+
+    def __init__(self, config: ServerConfiguration, driver: MetadataDriver, client: BookKeeper) -> None:
+        self.limits = Limits.of(config)
+        self._driver = driver
+        self._client = client
+        self._runtime = client.context.runtime
+        self._unflushed_seconds = config.flushInterval / 1000 + FLUSH_SECONDS
+        self._measured: dict[BookieId, _Measurement] = {}
+        self._measuring: defaultdict[BookieId, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._reserved: Counter[BookieId] = Counter()
+        self._recent: deque[tuple[float, BookieId, int]] = deque()
+        self._unflushed: Counter[BookieId] = Counter()  # the sums of `_recent`
+
+    async def lacking(self, bookies: Collection[BookieId], size: int, limit: float) -> list[BookieId]:
+        """The bookies that `size` more bytes would fill beyond `limit`. Raises `MetadataError`."""
+        if not size:
+            return []
+        for bookie in bookies:
+            await self._measure(bookie)
+        return [
+            bookie
+            for bookie in bookies
+            if self._exceeds(bookie, size + self._reserved[bookie], limit)
+            or (limit <= self.limits.repair and self._measured[bookie].almost_full)
+        ]
+
+    @contextmanager
+    def reserved(self, bookies: Collection[BookieId], size: int) -> Iterator[None]:
+        """Set `size` bytes aside on each bookie, so that concurrent copies do not plan with the same space."""
+        sizes = dict.fromkeys(bookies, size)
+        self._reserved.update(sizes)
+        try:
+            yield
+        finally:
+            self._reserved.subtract(sizes)
+
+    async def take(self, sizes: Mapping[BookieId, int]) -> None:
+        """Account for bytes that are about to be written. Raises `NotEnoughBookiesError`, `MetadataError`."""
+        for bookie, size in sizes.items():
+            await self._measure(bookie)
+            if self._exceeds(bookie, size, self.limits.in_flight):
+                raise NotEnoughBookiesError(
+                    f"the copy would fill {bookie} beyond {self.limits.in_flight:.0%}; free space, or add a bookie"
+                )
+            self._recent.append((self._runtime.now(), bookie, size))
+            self._unflushed[bookie] += size
+
+    def _exceeds(self, bookie: BookieId, size: int, limit: float) -> bool:
+        while self._recent and self._recent[0][0] < self._runtime.now() - self._unflushed_seconds:
+            _, flushed_on, flushed = self._recent.popleft()
+            self._unflushed[flushed_on] -= flushed
+        size += self._unflushed[bookie]
+        return any(used + size > limit * total for total, used in self._measured[bookie].disks)
+
+    async def _measure(self, bookie: BookieId) -> None:
+        async with self._measuring[bookie]:
+            last = self._measured.get(bookie)
+            if last is not None and self._runtime.now() - last.at < MEASURE_SECONDS:
+                return
+            disks = last.disks[:1] if last else []
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MEASURE_SECONDS):
+                    if (info := await self._client.bookie_space(bookie)) is not None and info.total:
+                        disks = [(info.total, info.total - info.free)]
+            filling = await self._filling_disks(bookie)
+            disks += [(disk.total, disk.total - disk.free) for disk in filling]
+            self._measured[bookie] = _Measurement(self._runtime.now(), disks, bool(filling))
+
+    async def _filling_disks(self, bookie: BookieId) -> list[DiskReport]:
+        """The almost full disks of a bookie whose engine cannot avoid them. Its response only has sums."""
+        reports = (await read_reports(self._driver, [bookie], self._runtime.wall_ms())).get(bookie, [])
+        with suppress(NoSuchBookie, CorruptMetadata):
+            if reports and (await self._driver.discovery.info(bookie)).properties.get("ledgerStorage") == DB:
+                return [disk for disk in reports if disk.kinds != ["journal"]]
+        return []

@@ -1,0 +1,149 @@
+"""Repair leaves its targets writable, and a full disk drops its surplus copies early."""
+
+import asyncio
+
+import pytest
+
+from bookkeeper.autorecovery.space import Space
+from bookkeeper.doctor.findings import examine
+from bookkeeper.doctor.look import look
+from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.runtime.api import DiskUsage
+from bookkeeper.simulation.world.disk import SimulatedFiles
+
+from .healing import closed_ledgers, healers, names_in
+from .scenario import play
+from .test_repair_policy import DEFAULTS, Operator
+
+BOOKIES = ("b1", "b2", "b3", "b4")
+TOTAL = 1 << 20
+SETTINGS = {"diskCheckInterval": 1000, "dbStorage_reservedSpaceMb": 0}
+
+
+class Disks:
+    """Gives the ledger disks a size of `TOTAL`. Only entry logs and a chosen amount of other data take space."""
+
+    def __init__(self, monkeypatch):
+        self._other, real = {}, SimulatedFiles.disk_usage
+
+        def disk_usage(files, path):
+            if files._disk not in self._other or not path.startswith("/ledgers"):
+                return real(files, path)
+            return DiskUsage(total=TOTAL, usable=TOTAL - self._used(files._disk), device=real(files, path).device)
+
+        monkeypatch.setattr(SimulatedFiles, "disk_usage", disk_usage)
+
+    def _used(self, disk):
+        return self._other.get(disk, 0) + sum(len(f.seen) for path, f in disk.names.items() if path.endswith(".log"))
+
+    def share(self, s, name):
+        return self._used(s.cluster.machine(name).disk) / TOTAL
+
+    async def fill(self, s, shares):
+        await asyncio.sleep(5)  # until the entries are flushed
+        for name, share in shares.items():
+            disk = s.cluster.machine(name).disk
+            self._other[disk] = self._other.get(disk, 0) + int(share * TOTAL) - self._used(disk)
+        await asyncio.sleep(2)
+
+
+@pytest.fixture
+def disks(monkeypatch):
+    monkeypatch.setattr("bookkeeper.bookie.node.disks.entry_log_bytes", lambda _: 1000)
+    monkeypatch.setattr("bookkeeper.bookie.storage.reserve.Reserve.require", lambda *_: None)
+    monkeypatch.setattr("bookkeeper.bookie.storage.reserve.Reserve.leave_for_index", lambda *_: None)
+    return Disks(monkeypatch)
+
+
+async def finding_names(op):
+    return {each.name for each in examine(await op.do(look(op.bk.context.runtime, op.driver, op.bk, lambda _: None)))}
+
+
+async def ledgers_on(s, bookies, count, **shape):
+    """Write closed ledgers of about 15 kB that avoid all other bookies."""
+    others = [name for name in s.cluster.names if name not in bookies]
+    for name in others:
+        await s.cluster.stop_bookie(name)
+    ledgers = await closed_ledgers(s, count, entries=40, **shape)
+    await s.start(*others)
+    return ledgers
+
+
+def test_repair_stops_below_the_warning_and_continues_within_a_minute_of_free_space(disks):
+    async def scenario(s):
+        op, ledgers = await Operator.of(s), await ledgers_on(s, BOOKIES[:3], 7)
+        await disks.fill(s, dict.fromkeys(BOOKIES, 0.5))
+        assert "no-headroom" not in await finding_names(op)
+        await disks.fill(s, dict.fromkeys(BOOKIES, 0.875))
+        assert "no-headroom" in await finding_names(op)
+        await healers(s, "h", **DEFAULTS)
+        await op.lose("b1")
+        await asyncio.sleep(400)
+        assert 0 < len(await op.marked()) < len(ledgers)
+        assert disks.share(s, "b4") <= 0.905
+        assert {"marked", "repair-needs-space"} <= await finding_names(op)
+        await disks.fill(s, {"b4": 0.5})
+        await asyncio.sleep(65)
+        assert not await op.marked()
+
+    play(scenario, bookies=4, settings=SETTINGS)
+
+
+def test_only_a_last_copy_gets_the_space_above_the_warning(disks):
+    async def scenario(s):
+        op, (three,) = await Operator.of(s), await ledgers_on(s, BOOKIES[:3], 1)
+        await s.cluster.stop_bookie("b3")
+        await s.cluster.stop_bookie("b4")
+        two = await s.create(await s.connect("w2"), 2, 2, 2)
+        await s.append(two, 20)
+        await s.on("w2", two.close())
+        await s.start("b3", "b4")
+        await disks.fill(s, {"b3": 0.905, "b4": 0.905})
+        await healers(s, "h", **DEFAULTS)
+        await op.lose("b1")
+        await asyncio.sleep(120)
+        assert await op.marked() == [three.id]
+        assert "b1" not in names_in(s, two)
+
+    play(scenario, bookies=4, settings=SETTINGS)
+
+
+def test_a_copy_that_is_larger_than_planned_ends_before_its_target_is_read_only(disks, monkeypatch):
+    monkeypatch.setattr(Space, "lacking", lambda *_: asyncio.sleep(0, []))
+
+    async def scenario(s):
+        op = await Operator.of(s)
+        await ledgers_on(s, BOOKIES[:3], 7)
+        await disks.fill(s, {"b4": 0.9})
+        await healers(s, "h", **DEFAULTS)
+        await op.lose("b1")
+        await asyncio.sleep(200)
+        assert 0.91 < disks.share(s, "b4") < 0.95
+        assert not s.cluster.bookies["b4"].state.read_only
+
+    play(scenario, bookies=4, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("cause", ["none", "full", "request", "full after a restore", "full after a suspected restore"])
+def test_surplus_copies_are_dropped_early_for_a_full_disk_or_on_request(disks, cause, monkeypatch):
+    monkeypatch.setattr("bookkeeper.bookie.storage.gc.store_guard.StoreGuard._review", lambda _: asyncio.sleep(0))
+
+    async def scenario(s):
+        op, (ledger,) = await Operator.of(s), await ledgers_on(s, BOOKIES[:3], 1)
+        await healers(s, "h", **DEFAULTS)
+        await op.lose("b1")
+        await s.until(lambda: "b1" not in names_in(s, ledger))
+        await op.until_unmarked()
+        await s.start("b1")
+        storage = s.cluster.bookies["b1"].storage
+        if "restore" in cause:
+            records = RestoreRecords(op.driver, await op.do(op.driver.admin.instance_id()))
+            await op.do(records.suspend_gc(Hold("a test", 1, [1000] if "suspected" in cause else [])))
+        if cause.startswith("full"):
+            await disks.fill(s, {"b1": 0.955})
+        elif cause == "request":
+            storage.garbage_collector.force()
+        await asyncio.sleep(60)
+        assert await s.on("b1", storage.has_entries(ledger.id)) == (cause not in ("full", "request"))
+
+    play(scenario, bookies=4, settings=SETTINGS)
