@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from bookkeeper.simulation.faults.lasting import LASTING
 from bookkeeper.simulation.faults.plan import KINDS
 from bookkeeper.simulation.runner import Summary, run_seed
 from bookkeeper.simulation.workloads.combined.configuration import FEATURES, draw_combined
@@ -32,7 +33,7 @@ def test_nothing_is_lost(seed):
 
 
 def test_every_fault_is_drawn():
-    assert {kind for seed in range(300) for kind in configuration_of(seed).kinds} == set(KINDS)
+    assert {kind for seed in range(300) for kind in configuration_of(seed).kinds} == set(KINDS) - set(LASTING)
 
 
 @pytest.mark.long

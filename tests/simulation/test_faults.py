@@ -2,6 +2,7 @@
 
 import pytest
 
+from bookkeeper.simulation.faults.lasting import LASTING
 from bookkeeper.simulation.faults.plan import KINDS, Group, Target, fault
 from bookkeeper.simulation.workloads.combined.configuration import draw_combined
 from bookkeeper.simulation.workloads.ledgers.configuration import draw
@@ -15,7 +16,7 @@ def test_every_registered_kind_is_chosen_by_some_option():
     with World(0) as world:
         drawn = [draw(world.rng_for(str(seed)), options) for options in variants for seed in range(30)]
         drawn += [draw_combined(world.rng_for(str(seed)), Options("combined")) for seed in range(60)]
-    assert {kind for configuration in drawn for kind in configuration.kinds} == set(KINDS)
+    assert {kind for configuration in drawn for kind in configuration.kinds} | set(LASTING) == set(KINDS)
 
 
 def test_a_kind_that_destroys_data_at_random_hits_one_bookie_and_may_stop_it():

@@ -34,6 +34,7 @@ SWITCHES = {
     "replacing": "bookies are formatted or rolled back",
     "failing_disks": "disks fail for good, beside autorecovery and rebalancing",
     "compacting": "with --workload combined: compact keyed streams or a topic in every run",
+    "production": "with --workload combined: default settings, well-filled disks, lasting faults and an operator",
     "stale_reads": "ledger metadata is read from lagging replicas",
 }
 """The help text of each on/off command-line flag, keyed by the `Options` field that the flag sets."""

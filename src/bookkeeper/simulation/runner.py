@@ -16,6 +16,7 @@ from itertools import combinations, islice
 from . import workloads
 from .checkers.history import Violation
 from .workloads.options import Options
+from .workloads.production.workload import ProductionWorkload, is_production
 from .workloads.simulation import Report, Simulation
 from .world.trace import Show, TracePrinter
 
@@ -65,7 +66,8 @@ def run_seed(
 
 def _execute(sim: Simulation, until: float | None = None) -> None:
     sim.world.loop.step_limit, sim.world.loop.steps_per_second = STEP_LIMIT, STEPS_PER_SECOND
-    sim.execute(workloads.load(sim.options.workload)(sim).run, until)
+    workload = ProductionWorkload if is_production(sim) else workloads.load(sim.options.workload)
+    sim.execute(workload(sim).run, until)
 
 
 def shrink(seed: int, options: Options, on_step: Callable[[str], None]) -> tuple[Options, Report]:

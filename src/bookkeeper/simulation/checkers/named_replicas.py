@@ -104,10 +104,12 @@ class NamedReplicaChecker:
         ledger_id, promises, own = metadata.ledger_id, self._tap.promises[name], self._cluster.bookie_id(name)
         last = metadata.last_entry_id if metadata.closed else self._tap.confirmed.get(ledger_id, -1)
         write_set = Distribution(*metadata.quorums).write_set
+        given_up = ledger.given_up if (ledger := self._history.ledgers.get(ledger_id)) else ()
         return {
             entry_id
             for entry_id in promises.acked.get(ledger_id, ())
             if entry_id <= last
+            and entry_id not in given_up
             and promises.keeps(ledger_id, entry_id)
             and own in map(metadata.ensemble_at(entry_id).__getitem__, write_set(entry_id))
         }

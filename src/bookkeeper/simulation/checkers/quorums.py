@@ -70,7 +70,7 @@ class QuorumChecker:
         last = min(following) - 1 if following else metadata.last_entry_id
         distribution = Distribution(*metadata.quorums)
         for index, (old, new) in enumerate(zip(before, metadata.ensembles[first], strict=True)):
-            if old == new:
+            if _machine(old) == _machine(new):  # also if the bookie was renamed
                 continue
             for entry_id in range(first, last + 1):
                 if ledger is not None and entry_id in ledger.given_up:

@@ -43,6 +43,8 @@ class Nemesis:
         """Bookies whose disk was corrupted or wiped on purpose. They may refuse to start."""
         self.pending_undo: dict[str, Callable[[], None]] = {}
         """The callbacks that will undo the faults still in effect, each under a name that identifies its fault."""
+        self.held: set[str] = set()
+        """The bookies that a production run does not restart for now, such as one that an operator works on."""
         self.stopped = False
         self._on_restart = on_restart
         self._rng = self.world.rng_for("nemesis")
@@ -104,13 +106,17 @@ class Nemesis:
             await asyncio.wait([task])
             task.result()
 
-    def _inject(self, number: int, fault: Fault) -> None:
-        if KINDS[fault.kind].target is Target.VICTIM and (self.protected or self.refilling() - {fault.target}):
-            return
+    def inject(self, number: int, fault: Fault) -> None:
+        """Inject fault number `number` of a plan now, whatever data other bookies have lost."""
         if not self.stopped and KINDS[fault.kind].inject(self, fault):
             self.world.note("nemesis", f"{number}: {fault}")
             self.injected[fault.kind] += 1
             self.world.feature(fault.kind)
+
+    def _inject(self, number: int, fault: Fault) -> None:
+        if KINDS[fault.kind].target is Target.VICTIM and (self.protected or self.refilling() - {fault.target}):
+            return
+        self.inject(number, fault)
 
     # --- for the functions that inject faults ---
 

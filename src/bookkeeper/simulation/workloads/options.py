@@ -53,5 +53,7 @@ class Options:
     """Whether to fail ledger and journal disks, on one bookie at a time, while autorecovery and rebalancing run."""
     compacting: bool = False
     """Whether every run of the combined workload has compacted streams or a compacted topic."""
+    production: bool | None = False
+    """Whether the combined workload simulates default settings, well-filled disks and lasting faults over weeks."""
     stale_reads: bool = False
     """Whether ledger metadata is read from lagging metadata store replicas. Works with any other option."""

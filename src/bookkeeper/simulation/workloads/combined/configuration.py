@@ -10,6 +10,7 @@ from ....bookie.storage.engines import DB, ENGINES
 from ...checkers.compaction import COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED
 from ...checkers.isolation import HOSTILE_SETTINGS
 from ...faults import data_loss, outages
+from ...faults.lasting import LASTING
 from ...faults.plan import COMPACTION_STEP, KINDS, MORE_TRIGGERS, Target
 from ...faults.store import STALL
 from ..ledgers.configuration import (
@@ -24,7 +25,7 @@ from ..ledgers.configuration import (
 from ..options import Options
 from .liveness import STRANDED
 
-FAULTS = tuple(sorted(KINDS))
+FAULTS = tuple(sorted(KINDS.keys() - set(LASTING)))
 WORKLOADS = ("ledgers", "streams", "sink", "brokers")
 PROCEDURES = ("rebalance", "drain", "shell recover", "restore", "replace disks", "reuse a name", "truncate")
 BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads")

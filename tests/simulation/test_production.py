@@ -1,0 +1,70 @@
+"""Production runs: default settings, well-filled disks, lasting faults and an operator."""
+
+import asyncio
+import random
+
+import pytest
+
+from bookkeeper.config import ServerConfiguration
+from bookkeeper.simulation.faults.lasting import LASTING
+from bookkeeper.simulation.workloads.options import Options
+from bookkeeper.simulation.workloads.production.configuration import PROCEDURES, draw_deployment, draw_incidents
+from bookkeeper.simulation.workloads.production.timeline import Timeline
+from bookkeeper.simulation.workloads.production.workload import ProductionWorkload
+from bookkeeper.simulation.workloads.simulation import Simulation
+
+PRODUCTION = Options("combined", production=True)
+WEEK = 7 * 86400
+
+
+def test_every_lasting_fault_and_procedure_is_drawn():
+    kinds = set()
+    for rng in map(random.Random, range(100)):
+        kinds |= {each.kind for each in draw_incidents(rng, PRODUCTION, draw_deployment(rng, PRODUCTION), [*"abc"])}
+    assert kinds >= {*LASTING, *PROCEDURES}
+
+
+def test_only_places_and_sizes_differ_from_the_default_settings():
+    sim = Simulation(0, PRODUCTION)
+    ProductionWorkload(sim)
+    used, default = sim.cluster.config("b1").model_dump(), ServerConfiguration.from_mapping({}).model_dump()
+    sim.world.close()
+    changed = {key for key in default if used[key] != default[key]}
+    assert {key for key in changed if not key.lower().endswith(("mb", "directories", "sizelimit", "backups"))} <= {
+        "advertisedAddress",
+        "allowLoopback",
+        "autoRecoveryDaemonEnabled",
+        "ledgerStorageClass",
+    }
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_disks_start_as_full_as_drawn(seed):
+    sim = Simulation(seed, Options("combined", production=True, fault_count=0))
+    workload = ProductionWorkload(sim)
+    sim.execute(workload.run, until=20)
+    drawn = workload._deployment
+    for name in sim.cluster.names:
+        disk = sim.cluster.machine(name).disk
+        for root in sim.cluster.config(name).ledgerDirectories:
+            volume = disk.volumes[root]
+            assert drawn.usage - 0.01 < 1 - disk.free_bytes(root) / volume.size < 0.86
+            assert volume.size - volume.foreign - disk.free_bytes(root) > 0.05 * volume.size
+
+
+def test_a_skipped_week_keeps_sessions_and_runs_the_daily_work():
+    sim = Simulation(0, PRODUCTION)
+    ProductionWorkload(sim)
+
+    async def main():
+        await asyncio.sleep(1)
+        sessions = [sim.cluster.driver(name).session for name in sim.cluster.names]
+        await Timeline(sim).until(WEEK)
+        assert [sim.cluster.driver(name).session for name in sim.cluster.names] == sessions
+
+    compactions = []
+    sim.on_log = lambda record: compactions.append(record.getMessage())
+    sim.execute(main)
+    assert compactions.count("major compaction begins") >= len(sim.cluster.names)
+    assert sim.report.virtual_seconds >= WEEK
+    assert sim.report.steps < 20_000
