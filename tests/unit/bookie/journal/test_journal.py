@@ -23,9 +23,9 @@ def syncs(box: JournalMachine) -> list[str]:
     noted: list[str] = []
     original = box.disk.sync
 
-    def sync(inode: Inode) -> None:
+    def sync(inode: Inode, path: str = "") -> None:
         noted.extend(name for name, held in box.disk.names.items() if held is inode)
-        original(inode)
+        original(inode, path)
 
     box.disk.sync = sync  # type: ignore[method-assign]
     return noted

@@ -449,6 +449,9 @@ class Ledgers:
         self.last = 0.0
         self.second = asyncio.Event()
 
+    def hurry(self, *, now: bool) -> None:
+        pass
+
     async def collect(self) -> None:
         self.passes += 1
         if self.passes == 2:
