@@ -195,14 +195,18 @@ class Repair:
         avoided = [bookie, *silent]
         if not record.closed and fragment.first == record.last_ensemble[0]:
             others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
-            listable = [each for each in others if not await self.standing.is_java(each)]
-            fragment = await finder.with_tail(fragment, set(fragment.ensemble).difference(avoided), listable)
+            peers = [each for each in fragment.ensemble if each not in avoided]
+            fragment = await finder.with_tail(fragment, await self._listable(peers), await self._listable(others))
         async for missing in finder.missing(fragment, index, verify=verify or await self.standing.is_java(bookie)):
             if bookie not in await self.standing.writable():
                 raise BookKeeperError(f"{bookie} lacks entry {missing[0]} and is not writable")
             await self.copy(record, fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
             copied += len(missing)
         return copied
+
+    async def _listable(self, bookies: Sequence[BookieId]) -> list[BookieId]:
+        """Leave out Java's bookies, whose default engine never responds to a request for a list of entries."""
+        return [each for each in bookies if not await self.standing.is_java(each)]
 
     async def repair(self, mover: Mover, record: LedgerMetadata, damages: Sequence[Damage]) -> int:
         """Repair the given fragments that can no longer grow, and return how many succeeded. Others are logged."""
