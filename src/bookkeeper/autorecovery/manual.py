@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress
 
+from ..bookie.node.freed_ids import free_id
 from ..client.client import BookKeeper
 from ..errors import (
     BKError,
@@ -361,6 +362,7 @@ async def remove_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
             f"the cookie of {bookie} was kept, because {len(left)} ledgers still store entries on it "
             f"(first: {left[0]}); recover them first"
         )
+    await free_id(driver, bookie)
     try:
         if cookie is None:
             return False

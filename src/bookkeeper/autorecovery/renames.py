@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
+from ..bookie.node.freed_ids import free_id
 from ..errors import NoSuchLedger
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
@@ -25,6 +26,7 @@ from ..metadata.walking import batches
 from ..runtime.waiting.rate_limit import RateLimit
 from ..types import BookieId
 from .fragments import bookies_of
+from .manual import dependent_ledgers
 
 
 @dataclass(slots=True)
@@ -70,6 +72,8 @@ class Renaming:
 
     async def run(self, limit: int | None, said: Callable[[Renamed], None]) -> Renamed:
         """Go through the ledgers, or the first `limit` of them; `said` is told after each. Raises `MetadataError`."""
+        if not self._dry_run and not await dependent_ledgers(self._driver, self._new):
+            await free_id(self._driver, self._new, successor=self._old)
         async with aclosing(batches(self._driver.ledgers, self._at_once)) as found:
             async for ledgers in found:
                 left = len(ledgers) if limit is None else limit - self.report.issued
