@@ -34,10 +34,10 @@ MAX_STALLED_CHANGES = 10
 """The number of ensemble changes without a confirmed entry after which a writer stops replacing bookies. It keeps
 trying for at least `PATIENCE_SECONDS`."""
 
-PROBE_BACKOFF = Backoff(first=5.0, longest=600.0)
+PROBE_BACKOFF = Backoff(first=5.0, longest=55.0)
 """The backoff policy, in seconds, for probing whether a repeatedly failing bookie has recovered."""
 
-FORGET_SECONDS = 2 * PROBE_BACKOFF.longest
+FORGET_SECONDS = 1200.0
 """A writer resets a bookie's failure count after this many seconds without a failure."""
 
 

@@ -6,7 +6,7 @@ above the frame limit. So support is learned from experience:
 - A bookie is *confirmed* once it has responded to a batch read, until it next disconnects during one. Other bookies get
   batch reads on an isolated connection, so that a disconnect fails no other request.
 - A bookie that has never responded becomes *suspect* after one disconnect, and any other after `DISCONNECT_LIMIT` in a
-  row. A suspect bookie is tried last. The suspicion expires, after a time that doubles with each repetition.
+  row. A suspect bookie is tried last. The suspicion expires after `SUSPICION_SECONDS`.
 
 Java's bookies and earlier releases ignore a request's stripe, which their response shows. They get no striped request
 for `STRIPE_RETRY_SECONDS`, after which they may have been upgraded.
@@ -16,11 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...runtime.waiting.backoff import Backoff
 from ...types import BookieId
 
 DISCONNECT_LIMIT = 3
-SUSPICION = Backoff(first=60.0, longest=3600.0)
+SUSPICION_SECONDS = 60.0
 STRIPE_RETRY_SECONDS = 60.0
 
 
@@ -29,7 +28,7 @@ class BatchSupport:
 
     def __init__(self) -> None:
         self._disconnects_left: dict[BookieId, int] = {}  # only for bookies that have responded
-        self._suspects: dict[BookieId, tuple[float, int]] = {}  # until when, and how often
+        self._suspects: dict[BookieId, float] = {}  # until when
         self._without_stripes: dict[BookieId, float] = {}  # until when
 
     def record_response(self, bookie: BookieId) -> None:
@@ -40,11 +39,10 @@ class BatchSupport:
     def record_disconnect(self, bookie: BookieId, now: float) -> None:
         """Record a disconnect during a batch read, which suggests that the bookie does not support batch reads."""
         left = self._disconnects_left.pop(bookie, 1) - 1
-        until, times = self._suspects.get(bookie, (0.0, 0))
         if left > 0:
             self._disconnects_left[bookie] = left
-        elif until <= now:  # requests that fail together count once
-            self._suspects[bookie] = (now + SUSPICION.pause(times), times + 1)
+        elif not self.is_suspect(bookie, now):  # requests that fail together count once
+            self._suspects[bookie] = now + SUSPICION_SECONDS
 
     def record_ignored_stripe(self, bookie: BookieId, now: float) -> None:
         self._without_stripes[bookie] = now + STRIPE_RETRY_SECONDS
@@ -56,7 +54,7 @@ class BatchSupport:
         return self._disconnects_left.get(bookie) == DISCONNECT_LIMIT
 
     def is_suspect(self, bookie: BookieId, now: float) -> bool:
-        return bookie in self._suspects and self._suspects[bookie][0] > now
+        return self._suspects.get(bookie, now) > now
 
     def any_usable(self, bookies: Iterable[BookieId], now: float) -> bool:
         return not self._suspects or not all(self.is_suspect(bookie, now) for bookie in bookies)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bookkeeper.client.wire.batch_support import SUSPICION, BatchSupport
+from bookkeeper.client.wire.batch_support import SUSPICION_SECONDS, BatchSupport
 from bookkeeper.protocol.messages import BatchReadRequest, ReadRequest
 from bookkeeper.types import BookieId
 from tests.support.fake_bookie import CLOSE, FakeCluster
@@ -16,24 +16,19 @@ def test_unconfirmed_bookie_is_suspect_for_a_while_after_a_disconnect() -> None:
     support = BatchSupport()
     assert not support.is_suspect(OLD, 0)
     support.record_disconnect(OLD, 0)
-    assert support.is_suspect(OLD, SUSPICION.first - 1)
+    assert support.is_suspect(OLD, SUSPICION_SECONDS - 1)
     assert not support.any_usable([OLD], 0)
     assert support.any_usable([OLD, NEW], 0)
-    assert not support.is_suspect(OLD, SUSPICION.first)
+    assert not support.is_suspect(OLD, SUSPICION_SECONDS)
 
 
-def test_suspicion_doubles_with_each_disconnect_up_to_a_limit() -> None:
+def test_suspicion_ends_after_a_minute_however_often_it_was_raised() -> None:
     support = BatchSupport()
-    now = 0.0
-    for _ in range(20):
+    for now in range(0, 1200, 60):
         support.record_disconnect(OLD, now)
-        support.record_disconnect(OLD, now)  # with the same connection
-        pause = SUSPICION.first
-        while support.is_suspect(OLD, now + pause):
-            pause *= 2
-        assert pause <= SUSPICION.longest * 2
-        now += pause
-    assert pause >= SUSPICION.longest
+        support.record_disconnect(OLD, now + 1)  # with the same connection
+        assert support.is_suspect(OLD, now + 59)
+        assert not support.is_suspect(OLD, now + 60)
 
 
 def test_confirmed_bookie_tolerates_some_disconnects() -> None:

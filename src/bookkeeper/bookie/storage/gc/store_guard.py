@@ -45,7 +45,10 @@ RETRY_SECONDS = 1.0
 START_ATTEMPTS = 3
 
 REVIEW_SECONDS = 120.0
-"""The interval at which a hold is reviewed. It gives bookies that the restored store does not list time to report."""
+"""The age at which a hold is first reviewed. It gives bookies that the restored store does not list time to report."""
+
+LATER_REVIEW_SECONDS = 20.0
+"""The interval of later reviews. Two rounds may be needed, because the last bookie to report ends the hold."""
 
 REVIEWED_LEDGERS = 10_000
 """The most ledgers at risk whose metadata one review reads again."""
@@ -273,7 +276,7 @@ class StoreGuard:
     async def _review(self) -> None:
         """Drop the ledgers that are no longer at risk from the report, and end the hold if no bookie has any left."""
         assert self._records is not None
-        self._review_at = self._runtime.now() + REVIEW_SECONDS
+        self._review_at = self._runtime.now() + min(REVIEW_SECONDS, LATER_REVIEW_SECONDS)
         async with self._lock:
             ids = list(islice(self._at_risk, REVIEWED_LEDGERS))
             for ledger_id, still in zip(ids, await gather_bounded(self._is_at_risk, ids, AT_ONCE), strict=True):
