@@ -70,7 +70,7 @@ from .repair.scrubber import Scrubber, scrubbing_enabled
 from .repair.status import announce_refill
 from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
-from .returned_disks import ReturnedDisks, take_back
+from .returned_disks import ReturnedDisks, TakeBacks
 from .server.connection import Connection
 from .server.service import RequestService
 from .shutdown import Shutdown, is_explained
@@ -133,8 +133,7 @@ class Bookie:
         self.substitutes: Substitutes = {}
         self._replaced: dict[str, str] = {}  # the substitutes of this start, each with the directory before it
         self._returned_disks: ReturnedDisks | None = None
-        self._returned: str | None = None  # the substituted directory that the successor takes back
-        self._taking_back = predecessor and predecessor._returned
+        self._take_backs: TakeBacks = predecessor._take_backs if predecessor else TakeBacks(runtime, config)
         self._runtime, self._config = runtime, config
         self._given_driver = driver
         assert open_peers is not None or not config.dataIntegrityChecking, "dataIntegrityChecking needs open_peers"
@@ -324,8 +323,7 @@ class Bookie:
         identity = await identify(runtime, config)
         self._introduce(identity)
         warn(config)
-        if self._taking_back:
-            await take_back(runtime, config, driver, identity.bookie_id, self._taking_back)
+        await self._take_backs.complete(driver, identity.bookie_id)
         allows = SubstitutionCheck(runtime, driver, identity.bookie_id).allows
         self.substitutes, self._replaced = await substitutes.resolve(
             runtime, config, driver, identity.bookie_id, allows, were_mounted=bool(self._restarts)
@@ -615,9 +613,9 @@ class Bookie:
 
     def _restart_on(self, root: str) -> None:
         """Stop cleanly, so that a successor takes the substituted directory `root` back."""
-        if self._life.exit_code is None and self._disk_failures is not None and self._disk_failures.may_take_back():
+        if self._life.exit_code is None and self._take_backs.request(root):
             log.warning("%s works again: stopping to take it back", root)
-            self._restartable, self._returned = True, root
+            self._restartable = True
             self._end_with(ExitCode.BOOKIE_EXCEPTION, orderly=True)
 
     def _end_with(self, code: ExitCode, *, orderly: bool) -> None:

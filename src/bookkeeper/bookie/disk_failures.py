@@ -71,12 +71,8 @@ class DiskFailures:
         """
         return self._config.diskFailurePolicy == "continue" and is_disk_error(error) and not self._restarts_often()
 
-    def may_take_back(self) -> bool:
-        """Whether the bookie may restart to take a disk back. Such restarts leave half of the limit for errors."""
-        return self._config.diskFailurePolicy == "continue" and not self._restarts_often(MAX_RESTARTS // 2)
-
-    def _restarts_often(self, limit: int = MAX_RESTARTS) -> bool:
-        return sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in self._restarts) >= limit
+    def _restarts_often(self) -> bool:
+        return sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in self._restarts) >= MAX_RESTARTS
 
     def absorb(self, error: BaseException) -> bool:
         """Switch the bookie to read-only if only journal disks have failed and `diskFailurePolicy` allows it.

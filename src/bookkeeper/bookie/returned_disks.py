@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -11,6 +12,7 @@ from ..errors import ConfigurationError, CorruptStorageError, InvalidCookieError
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
 from ..types import BookieId
+from .disk_failures import RESTART_WINDOW_SECONDS
 from .file_names import current
 from .node.directories import Directories
 from .node.failures import DirectoryError
@@ -23,16 +25,38 @@ from .repair.salvage import Rules
 
 log = logging.getLogger(__name__)
 
+MAX_TAKE_BACKS = 3
+"""The most attempts per hour. Each is a restart, and each disk that fails again costs another refill."""
 
-async def take_back(
-    runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, bookie_id: BookieId, root: str
-) -> None:
-    """At startup, move a substitute to its disk. If that fails, the cookies say which of the two is in use."""
-    try:
-        await restore_disk(runtime, config, driver, bookie_id, root, lambda _: None)
-        log.warning("%s is in use again", root)
-    except (OSError, ConfigurationError, CorruptStorageError, InvalidCookieError) as error:
-        log.warning("cannot take %s back, will retry: %s", root, error)
+
+class TakeBacks:
+    """Carries the request to take a disk back across a restart in the same process."""
+
+    def __init__(self, runtime: Runtime, config: ServerConfiguration) -> None:
+        self._runtime, self._config = runtime, config
+        self._times: deque[float] = deque(maxlen=MAX_TAKE_BACKS)
+        self._root: str | None = None
+
+    def request(self, root: str) -> bool:
+        """Ask the successor to take the substituted directory `root` back. Returns False if it may not."""
+        now = self._runtime.now()
+        recent = sum(now - time < RESTART_WINDOW_SECONDS for time in self._times)
+        if recent >= MAX_TAKE_BACKS or self._config.diskFailurePolicy != "continue":
+            return False
+        self._times.append(now)
+        self._root = root
+        return True
+
+    async def complete(self, driver: MetadataDriver, bookie_id: BookieId) -> None:
+        """At startup, move the substitute to its disk. If that fails, the cookies say which of the two is in use."""
+        root, self._root = self._root, None
+        if root is None:
+            return
+        try:
+            await restore_disk(self._runtime, self._config, driver, bookie_id, root, lambda _: None)
+            log.warning("%s is in use again", root)
+        except (OSError, ConfigurationError, CorruptStorageError, InvalidCookieError) as error:
+            log.warning("cannot take %s back, will retry: %s", root, error)
 
 
 class ReturnedDisks:
@@ -61,8 +85,11 @@ class ReturnedDisks:
         for disk in self._disks.values():
             self._parts.scope.spawn(disk.run(unrestored, restart_on), name="former disk")
 
-    def _may_write(self, root: str) -> bool:
-        """Salvage frees what it writes, so a full disk stops it only while the entries would go to another disk."""
-        state = self._parts.state
-        by_choice = state.manual or self._config.forceReadOnlyBookie
-        return not state.read_only or not (by_choice or root in self._substitutes)
+    async def _may_write(self, root: str) -> bool:
+        """Salvage frees what it writes, so a full disk stops it only while the entries would go to another disk. That
+        one is measured each time, because salvage can fill it between two periodic checks."""
+        state, disks = self._parts.state, self._parts.disks
+        if (substitute := self._substitutes.get(root)) is None:
+            return not (state.read_only and (state.manual or self._config.forceReadOnlyBookie))
+        await disks.check()
+        return not state.read_only and substitute not in (*disks.ledgers.almost_full, *disks.ledgers.filled)

@@ -32,7 +32,10 @@ def bytes_to_copy(files: Files, source: str, target: str) -> int:
 
 
 def fits(files: Files, source: str, target: str) -> bool:
-    return bytes_to_copy(files, source, target) <= files.disk_usage(target).usable
+    """Whether `target` has space for `source`, and then still for the salvage of its own largest log."""
+    old_logs = list_logs(files, current(target)) if files.is_dir(current(target)) else {}
+    needed = bytes_to_copy(files, source, target) + 2 * max(old_logs.values(), default=0)
+    return needed <= files.disk_usage(target).usable
 
 
 def begin_copy(files: Files, source: str, target: str) -> list[str]:

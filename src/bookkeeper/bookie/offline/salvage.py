@@ -52,12 +52,16 @@ async def salvage(
     await storage.open()
     try:
         owner = Owner(driver, storage, stored.value, in_use, directories.all, generation)
-        disk = FormerDisk(runtime, owner, root, thread, Rules(lambda: True, _never, thorough=True))
+        disk = FormerDisk(runtime, owner, root, thread, Rules(_always, _never, thorough=True))
         remaining, result = await disk.drain(delete=True, show=show), disk.salvage
         return Salvaged(folders, remaining, result.entries, sorted(result.kept_ledgers), sorted(result.cut_short))
     finally:
         await thread.close()
         await storage.close()
+
+
+async def _always() -> bool:
+    return True
 
 
 async def _never() -> bool:

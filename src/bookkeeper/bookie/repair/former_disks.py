@@ -34,7 +34,7 @@ from ...errors import (
 )
 from ...metadata.api import MetadataDriver
 from ...metadata.formats.cookie import Cookie
-from ...runtime import Files, Runtime, Workers
+from ...runtime import NO_SPACE, Files, Runtime, Workers
 from ...types import BookieId
 from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current
 from ..node import copying, old_files
@@ -104,8 +104,12 @@ class FormerDisk:
                     continue
                 pause = min(2 * pause, MAX_PAUSE_SECONDS)
                 logs = await self._prepare_move() if temporary else None  # first, because it tests the disk
-                if not await self.drain(delete=writes) and self._substitute is None:
-                    return await self._thread.close()
+                try:
+                    if not await self.drain(delete=writes) and self._substitute is None:
+                        return await self._thread.close()
+                except OSError as error:
+                    if logs is None or error.errno not in NO_SPACE:  # else the move is the way out
+                        raise
                 if logs is not None and self._runtime.now() - failed_at >= STEADY_SECONDS:
                     await self._copy_ahead(logs)
                     take_back(self._root)

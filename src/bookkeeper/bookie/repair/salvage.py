@@ -54,7 +54,7 @@ class Verdict(Enum):
 class Rules(NamedTuple):
     """What a run may do."""
 
-    may_write: Callable[[], bool]
+    may_write: Callable[[], Awaitable[bool]]
     may_drop: Callable[[], Awaitable[bool]]
     """Whether surplus entries may be deleted, which is not so after a restore of the metadata store."""
     thorough: bool = False
@@ -150,7 +150,7 @@ class Salvage:
         return not reading.surplus or await self._rules.may_drop()
 
     async def _is_outdated(self, path: str, reading: _Reading) -> bool:
-        if reading.unwritten and self._rules.may_write():
+        if reading.unwritten and await self._rules.may_write():
             return True
         if reading.failed and await self._thread.submit(self._is_readable, path, reading.offset):
             return True
@@ -185,13 +185,13 @@ class Salvage:
         """Store those of a ledger's entries that are needed. Of two copies in one log, the later one prevails."""
         ledger_id = entries[0].ledger_id
         unreadable = await self._unreadable(ledger_id, [e.entry_id for e in entries if holds(ledger.held, e.entry_id)])
-        for entry in entries:
-            if holds(ledger.held, entry.entry_id) and entry.entry_id not in unreadable:
-                continue
+        missing = [each for each in entries if each.entry_id in unreadable or not holds(ledger.held, each.entry_id)]
+        may_write = bool(missing) and await self._rules.may_write()
+        for entry in missing:
             verdict = self._verdict(ledger, entry)
             if verdict is Verdict.SURPLUS:
                 reading.surplus = True
-            elif verdict is Verdict.STORE and not self._rules.may_write():
+            elif verdict is Verdict.STORE and not may_write:
                 reading.unwritten = True
             elif verdict is Verdict.STORE and await self._restorer.store(ledger_id, entry.entry_id, entry.data):
                 self.entries += 1
