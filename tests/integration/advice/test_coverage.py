@@ -8,7 +8,7 @@ import bookkeeper
 from bookkeeper.doctor.findings import examine
 from tests.unit.doctor.test_doctor import CASES
 
-from . import test_cluster, test_data, test_streams
+from . import test_acls, test_cluster, test_data, test_streams
 
 SOURCE = Path(bookkeeper.__file__).parent
 
@@ -32,7 +32,8 @@ def constructions():
 
 
 def test_the_advice_of_every_finding_is_followed():
-    tests = [each for module in (test_cluster, test_data, test_streams) for each in vars(module).values()]
+    modules = test_acls, test_cluster, test_data, test_streams
+    tests = [each for module in modules for each in vars(module).values()]
     followed = {name for test in tests for name in getattr(test, "findings", ())}
     assert {name for name, _ in constructions()} - WITHOUT_COMMAND == followed
 
