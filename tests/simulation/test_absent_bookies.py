@@ -40,6 +40,31 @@ def test_each_bookie_is_lost_in_turn_and_catches_up_without_autorecovery():
     play(scenario)
 
 
+@pytest.mark.parametrize("ending", ["replaced", "closed", "recovered"])
+def test_a_bookie_fetches_the_entries_that_no_writer_has_marked(ending):
+    async def scenario(s):
+        op, bk = await Operator.of(s), await s.connect("w")
+        writer = await s.create(bk)
+        await s.append(writer, 2)
+        lost = min(names_in(s, writer))
+        s.cluster.machine(lost).power_off()
+        await s.append(writer, 4)
+        if ending == "replaced":
+            await asyncio.sleep(20)
+            await s.append(writer)
+            assert len(names_in(s, writer)) == 4
+        if ending == "recovered":
+            s.cluster.machine("w").kill()
+            await s.recover(op.bk, writer.id)
+        else:
+            await close(s, writer)
+        await s.start(lost)
+        await asyncio.sleep(120)
+        assert (await op.do(bad_copies(op.bk)), await op.marked()) == ([], [])
+
+    play(scenario, bookies=4)
+
+
 def test_catching_up_keeps_the_mark_that_names_an_outsider_of_an_open_ledger():
     async def scenario(s):
         op, writer = await Operator.of(s), await s.create(await s.connect("w"))

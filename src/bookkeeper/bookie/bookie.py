@@ -70,6 +70,7 @@ from .repair.scrubber import Scrubber, scrubbing_enabled
 from .repair.status import announce_refill
 from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
+from .repair.unnoticed import mark_unnoticed_gaps
 from .returned_disks import ReturnedDisks, TakeBacks
 from .server.connection import Connection
 from .server.service import RequestService
@@ -507,6 +508,7 @@ class Bookie:
         missed = MissedEntries(self._runtime, self._config, parts, self._open_peers)
         parts.scope.spawn(missed.run(), name="missed entries")
         if self._open_peers is not None:
+            parts.scope.spawn(mark_unnoticed_gaps(self._runtime, parts), name="unnoticed gaps")
             work = run_refill(
                 self._runtime,
                 self._config,
