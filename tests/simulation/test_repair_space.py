@@ -5,11 +5,12 @@ import asyncio
 import pytest
 
 from bookkeeper.autorecovery.space import Space
+from bookkeeper.bookie.storage.engines import DB
 from bookkeeper.doctor.findings import examine
 from bookkeeper.doctor.look import look
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.api import DiskUsage
-from bookkeeper.simulation.world.disk import SimulatedFiles
+from bookkeeper.simulation.world.disk import SimulatedFiles, Volume
 
 from .healing import closed_ledgers, healers, names_in
 from .scenario import play
@@ -147,3 +148,19 @@ def test_surplus_copies_are_dropped_early_for_a_full_disk_or_on_request(disks, c
         assert await s.on("b1", storage.has_entries(ledger.id)) == (cause not in ("full", "request"))
 
     play(scenario, bookies=4, settings=SETTINGS)
+
+
+def test_the_fullest_disk_of_a_target_limits_its_repairs():
+    async def scenario(s):
+        op = await Operator.of(s)
+        await ledgers_on(s, BOOKIES[:3], 2)
+        await s.cluster.stop_bookie("b4")
+        s.cluster.machine("b4").disk.volumes = {"/ledgers1": Volume(1 << 30), "/ledgers2": Volume(1 << 30, 920 << 20)}
+        await s.start("b4")
+        space = Space(s.cluster.config("b1"), op.bk)
+        assert await op.do(space.lacking(["b4:3181"], 1 << 20, space.limits.repair)) == []
+        assert await op.do(space.lacking(["b4:3181"], 10 << 20, space.limits.repair)) == ["b4:3181"]
+
+    play(
+        scenario, bookies=4, settings=SETTINGS | {"ledgerDirectories": "/ledgers1,/ledgers2", "ledgerStorageClass": DB}
+    )

@@ -17,7 +17,6 @@ MACHINES = ("w", "r", *BOOKIES)
 READERS = {
     "admin/metrics/cluster.py": "the age of the oldest repair mark, for alerts",
     "bookie/node/disk_report.py": "the time of a disk report, for display",
-    "autorecovery/space.py": "the age of a disk report; without the report, only the sum of a target's disks counts",
     "bookie/repair/substitution.py": "the age of a running peer's report that it waits; one that waits is not running",
     "console/cluster.py": "the age of a scan, for display",
     "console/records.py": "turns an age that the user typed into a time",

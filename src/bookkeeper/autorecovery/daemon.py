@@ -49,7 +49,7 @@ def repair_with(
         pace=pace or Pace(runtime, config.replicationRateByBytes, time_share),
         first_stretch=config.rereplicationEntryBatchSize,
         flush_seconds=config.flushInterval / 1000,
-        space=Space(config, driver, client),
+        space=Space(config, client),
     )
 
 

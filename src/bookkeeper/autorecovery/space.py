@@ -16,12 +16,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from ..bookie.node.disk_report import DiskReport, read_reports
-from ..bookie.storage.engines import DB
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
-from ..errors import CorruptMetadata, NoSuchBookie, NotEnoughBookiesError
-from ..metadata.api import MetadataDriver
+from ..errors import BKError, NotEnoughBookiesError
+from ..protocol.messages import FREE_SPACE, FULLEST_DISK, TOTAL_CAPACITY, GetBookieInfoRequest, GetBookieInfoResponse
 from ..types import BookieId
 
 MEASURE_SECONDS = 1.0
@@ -29,6 +27,8 @@ MEASURE_SECONDS = 1.0
 
 FLUSH_SECONDS = 5.0
 """The time allowed for a flush, after `flushInterval`."""
+
+_WANTED = TOTAL_CAPACITY | FREE_SPACE | FULLEST_DISK
 
 
 class Limits(NamedTuple):
@@ -47,18 +47,16 @@ class Limits(NamedTuple):
 
 class _Measurement(NamedTuple):
     at: float
-    disks: list[tuple[int, int]]
-    """The total and used bytes of each disk that a copy may go to. Empty if the bookie did not respond."""
-    almost_full: bool
-    """Whether the bookie says so, by its own thresholds."""
+    total: int
+    """The size of the disks that a copy may go to. 0 if the bookie has never responded."""
+    used: int
 
 
 class Space:
     """Tracks how much more each bookie can take."""
 
-    def __init__(self, config: ServerConfiguration, driver: MetadataDriver, client: BookKeeper) -> None:
+    def __init__(self, config: ServerConfiguration, client: BookKeeper) -> None:
         self.limits = Limits.of(config)
-        self._driver = driver
         self._client = client
         self._runtime = client.context.runtime
         self._unflushed_seconds = config.flushInterval / 1000 + FLUSH_SECONDS
@@ -69,17 +67,12 @@ class Space:
         self._unflushed: Counter[BookieId] = Counter()  # the sums of `_recent`
 
     async def lacking(self, bookies: Collection[BookieId], size: int, limit: float) -> list[BookieId]:
-        """The bookies that `size` more bytes would fill beyond `limit`. Raises `MetadataError`."""
+        """The bookies that `size` more bytes would fill beyond `limit`."""
         if not size:
             return []
         for bookie in bookies:
             await self._measure(bookie)
-        return [
-            bookie
-            for bookie in bookies
-            if self._exceeds(bookie, size + self._reserved[bookie], limit)
-            or (limit <= self.limits.repair and self._measured[bookie].almost_full)
-        ]
+        return [bookie for bookie in bookies if self._exceeds(bookie, size + self._reserved[bookie], limit)]
 
     @contextmanager
     def reserved(self, bookies: Collection[BookieId], size: int) -> Iterator[None]:
@@ -92,7 +85,7 @@ class Space:
             self._reserved.subtract(sizes)
 
     async def take(self, sizes: Mapping[BookieId, int]) -> None:
-        """Account for bytes that are about to be written. Raises `NotEnoughBookiesError`, `MetadataError`."""
+        """Account for bytes that are about to be written. Raises `NotEnoughBookiesError`."""
         for bookie, size in sizes.items():
             await self._measure(bookie)
             if self._exceeds(bookie, size, self.limits.in_flight):
@@ -106,27 +99,18 @@ class Space:
         while self._recent and self._recent[0][0] < self._runtime.now() - self._unflushed_seconds:
             _, flushed_on, flushed = self._recent.popleft()
             self._unflushed[flushed_on] -= flushed
-        size += self._unflushed[bookie]
-        return any(used + size > limit * total for total, used in self._measured[bookie].disks)
+        _, total, used = self._measured[bookie]
+        return total > 0 and used + self._unflushed[bookie] + size > limit * total
 
     async def _measure(self, bookie: BookieId) -> None:
         async with self._measuring[bookie]:
             last = self._measured.get(bookie)
             if last is not None and self._runtime.now() - last.at < MEASURE_SECONDS:
                 return
-            disks = last.disks[:1] if last else []
-            with suppress(TimeoutError):
+            total, used = (last.total, last.used) if last else (0, 0)
+            with suppress(TimeoutError, BKError):
                 async with asyncio.timeout(MEASURE_SECONDS):
-                    if (info := await self._client.bookie_space(bookie)) is not None and info.total:
-                        disks = [(info.total, info.total - info.free)]
-            filling = await self._filling_disks(bookie)
-            disks += [(disk.total, disk.total - disk.free) for disk in filling]
-            self._measured[bookie] = _Measurement(self._runtime.now(), disks, bool(filling))
-
-    async def _filling_disks(self, bookie: BookieId) -> list[DiskReport]:
-        """The almost full disks of a bookie whose engine cannot avoid them. Its response only has sums."""
-        reports = (await read_reports(self._driver, [bookie], self._runtime.wall_ms())).get(bookie, [])
-        with suppress(NoSuchBookie, CorruptMetadata):
-            if reports and (await self._driver.discovery.info(bookie)).properties.get("ledgerStorage") == DB:
-                return [disk for disk in reports if disk.kinds != ["journal"]]
-        return []
+                    info = await self._client.context.bookies.request(bookie, GetBookieInfoRequest(_WANTED))
+                if isinstance(info, GetBookieInfoResponse) and info.total_disk_capacity:
+                    total, used = info.total_disk_capacity, info.total_disk_capacity - (info.free_disk_space or 0)
+            self._measured[bookie] = _Measurement(self._runtime.now(), total, used)

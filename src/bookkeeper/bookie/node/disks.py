@@ -359,15 +359,16 @@ class DiskMonitor:
         usages = {root: watch.usage.get(root) for watch in self.watches for root in watch.filled}
         return [root for root, usage in usages.items() if usage is not None and lacks_inodes(usage, 2)]
 
-    async def total_and_usable(self) -> tuple[int, int]:
-        """The total and usable bytes of the ledger directories' file systems, measured now. Raises `OSError`."""
+    async def total_and_usable(self, *, fullest: bool = False) -> tuple[int, int]:
+        """The total and usable bytes of the ledger directories' file systems, or of the `fullest` one, measured now.
+        Raises `OSError`."""
         measured = await self._thread.submit(measure, self._runtime.files, self.ledgers.roots)
         usages = []
         for usage in measured.values():
             if isinstance(usage, OSError):
                 raise usage
             usages.append(usage)
-        return sum_of_file_systems(usages)
+        return sum_of_file_systems([max(usages, key=used_share)] if fullest else usages)
 
     async def close(self) -> None:
         await self._thread.close()
