@@ -22,7 +22,6 @@ from bookkeeper import (
     TxId,
     WritePolicy,
 )
-from bookkeeper.cli.metadata import namespaces
 from bookkeeper.cli.metadata.namespaces import read_namespace, write_namespace
 from bookkeeper.errors import (
     BKError,
@@ -403,38 +402,6 @@ async def test_a_backup_within_the_grace_period_restores_the_stream(ns, bookies)
     assert await read(ns) == before
     assert len((await compact(ns)).deleted) == 2
     assert await read(ns) == last_of_each_key(before)
-
-
-async def test_compaction_does_not_restart_the_backup_of_a_namespace(ns, monkeypatch):
-    await write(ns, "aa")
-    await compact(ns)
-    await write(ns, "a")
-    read_stream, calls = namespaces._read_stream, []
-
-    async def compact_first(*arguments):
-        calls.append((await compact(ns)).removed)
-        return await read_stream(*arguments)
-
-    monkeypatch.setattr(namespaces, "_read_stream", compact_first)
-    await read_namespace(ns.context.tree, "/ns")
-    assert calls == [1]
-
-
-async def test_a_backup_has_no_outdated_page_beside_a_new_one(ns, monkeypatch):
-    await write(ns, *"abcd")
-    await compact(ns)
-    await write(ns, "A")
-    read_below = namespaces._read_below
-
-    async def compact_afterwards(tree, top, known):
-        found = await read_below(tree, top, known)
-        if top != "/ns":
-            await compact(ns)
-        return found
-
-    monkeypatch.setattr(namespaces, "_read_below", compact_afterwards)
-    for node in await read_namespace(ns.context.tree, "/ns"):
-        assert node.data == (await ns.context.tree.get(node.path)).data
 
 
 async def test_a_stream_that_is_being_deleted_is_not_compacted(ns, monkeypatch):

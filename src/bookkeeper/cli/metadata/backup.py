@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 
 from ...client.placement.mapping import parse_mapping, read_record
 from ...errors import (
-    BookKeeperError,
     CookieNotFound,
     CorruptMetadata,
     MetadataError,
@@ -45,11 +44,11 @@ from ...metadata.formats.backup import (
 )
 from ...metadata.walking import AT_ONCE, batches, concurrently
 from ...runtime import Runtime
-from ...streams.formats.segment import decode_segment
-from ...streams.names.paths import IDENTIFIER, INPROGRESS
+from ...streams.names.paths import IDENTIFIER
 from ...streams.topics.catalog import DIRECTORY
 from ...streams.topics.topic import OFFSETS_TOPIC, decode_topics
-from .namespaces import ATTEMPTS, belongs_to, find_namespaces, read_namespace
+from .namespaces import belongs_to, find_namespaces, read_namespace
+from .stream_copy import open_ledgers
 
 log = logging.getLogger(__name__)
 
@@ -197,19 +196,15 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
 
 async def _read_with_open_ledgers(driver: MetadataDriver, namespace: str) -> tuple[list[TreeNode], dict[int, Ledger]]:
     """Return a namespace's metadata nodes and the ledger metadata of its open segments, which writers need after a
-    restore. Reads again if a ledger is missing, because a writer may just have deleted an empty segment."""
-    missing: set[int] = set()
-    for _ in range(ATTEMPTS):
-        nodes, ids = await read_namespace(driver.tree, namespace), []
-        for node in nodes:
-            if f"/{IDENTIFIER}/ledgers/{INPROGRESS}" in node.path:
-                with suppress(BookKeeperError):  # an unreadable record is backed up as it is
-                    ids.append(decode_segment(node.data).ledger_id)
-        ledgers = {ledger.id: ledger for ledger in await _export(driver, ids)}
-        if set(ids) <= missing | ledgers.keys():
-            return nodes, ledgers
-        missing = set(ids) - ledgers.keys()
-    raise BackupError(f"namespace {namespace} changed during {ATTEMPTS} attempts to read it; pause its writers")
+    restore. That is read together with each stream, because a writer may delete an empty segment at any time."""
+    ledgers: dict[int, Ledger] = {}
+
+    async def export(ids: Sequence[int]) -> None:
+        ledgers.update({ledger.id: ledger for ledger in await _export(driver, ids)})
+
+    nodes = await read_namespace(driver.tree, namespace, export)
+    segments = {node.path: node.data for node in nodes if f"/{IDENTIFIER}/ledgers/" in node.path}
+    return nodes, {each: ledgers[each] for each in open_ledgers(segments) if each in ledgers}
 
 
 async def _export(driver: MetadataDriver, ids: Sequence[int]) -> list[Ledger]:

@@ -1,8 +1,14 @@
 """Backs up and restores stream namespaces.
 
-No store offers a snapshot through its driver, and a torn copy could lose a segment that is being completed, or show a
-published ledger as still staged. So each stream is read until two reads agree, and the rest of the namespace must be
-the same before and after its streams were read.
+No store offers a snapshot through its driver, and a busy namespace is never at rest. So each stream is copied on its
+own (`stream_copy`), and the other nodes are read in an order that makes any combination safe:
+
+1. The topic list precedes the streams, so each partition in it exists. Later partitions are left out.
+2. A second round lists the streams again and copies the new names, because a listing can miss a stream that is renamed.
+   Further rounds follow while streams vanish or their topics change.
+3. Sinks follow the streams, so no stream has a batch that its marker lacks, and no published ledger is still staged.
+   While markers change, a few rounds copy the streams again that have gained segments.
+4. Counters and other shared nodes come last, so they are at least as new as every stream.
 
 A restore rewrites what depends on the store: the address in the binding (the record that links a namespace to its
 cluster), and the creation stamp of a stream in the names of its retention and offload records. The binding is written
@@ -11,30 +17,37 @@ last, so a bound namespace is always complete.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import groupby
+from dataclasses import replace
+from itertools import count, groupby
 from urllib.parse import unquote
 
-from ...errors import RecordExists
+from ...errors import RecordExists, StreamMetadataError
 from ...metadata.formats.backup import BackupError, TreeNode
-from ...metadata.tree import Node, RecordTree
+from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
-from ...metadata.walking import AT_ONCE, concurrently
-from ...streams.compaction.ledgers import DRAFT
+from ...metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ...streams.formats.binding import HEAD, Binding, decode_binding
 from ...streams.intents import INTENTS
-from ...streams.names.pages import is_page
-from ...streams.names.paths import COMPLETED, IDENTIFIER
+from ...streams.names.federation import PARTS
+from ...streams.names.namespaces import settings_path
+from ...streams.names.naming import is_reserved
+from ...streams.names.paths import IDENTIFIER, RENAMING, LogPaths
+from ...streams.publishing.marker import State, decode_marker
+from ...streams.publishing.staging import SINKS
+from ...streams.topics.topic import DIRECTORY, decode_topics
+from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
-ATTEMPTS = 20
+ROUNDS = 5
+"""How often a backup catches up with changes. Those that it then lacks count as made after the backup."""
 
 _CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
+_CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.offload/[^/]+)/[^/]+)$")
 _STAMPED = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<stamp>\d+)(?=/|$)")
-
-Nodes = dict[str, Node]
 
 
 def is_bound(node: Node | None) -> bool:
@@ -78,70 +91,194 @@ def _is_stream(path: str) -> bool:
     return path.endswith(f"/{IDENTIFIER}")
 
 
-async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
-    """Read the persistent metadata nodes below the path `top` for a backup, reusing those already in `known`.
+async def _read_below(tree: RecordTree, level: Sequence[str], wanted: Callable[[str], bool] = lambda _: True) -> Nodes:
+    """Read the persistent metadata nodes below these paths, level by level, except the subtrees not `wanted`.
 
-    Omits nested namespaces, the contents of nested streams, and the short-lived records of ledgers being created.
+    Omits nested namespaces, the contents of streams, and the short-lived records of ledgers being created.
     """
     found: Nodes = {}
-    level = [top]
-    while paths := await _children(tree, level):
-        unknown = [path for path in paths if path not in known]
-        read = dict(zip(unknown, await tree.get_many(unknown), strict=True))
-        level = []
-        for path in paths:
-            node = known.get(path) or read[path]
-            if node is not None and not node.session and not is_bound(node):
-                found[path] = node
-                if not _is_stream(path) and f"/{IDENTIFIER}/ledgers/" not in path and not path.endswith(f"/{INTENTS}"):
-                    level.append(path)
+    while paths := [*filter(wanted, await _children(tree, level))]:
+        nodes = {path: node for path, node in (await read_nodes(tree, paths)).items() if not is_bound(node)}
+        found |= nodes
+        level = [path for path in nodes if not _is_stream(path) and not _CHILDLESS.search(path)]
     return found
 
 
-def _significant(nodes: Nodes) -> dict[str, Node | bytes]:
-    """Return the metadata to compare between two reads to detect a concurrent change. Leaves out what compaction
-    changes constantly: its nodes for unfinished ledgers, and the versions of truncation records."""
-    return {
-        path: node.data if "/.retention/" in path else node
-        for path, node in nodes.items()
-        if f"/{IDENTIFIER}/compaction/{DRAFT}_" not in path
-    }
-
-
-async def _read_stream(tree: RecordTree, root: str) -> Nodes:
-    # An older state of a completed segment or of a subscriber's position is still valid.
-    independent = (f"{root}/ledgers/{COMPLETED}", f"{root}/subscribers/")
-    before = await _read_below(tree, root, {})
-    for _ in range(ATTEMPTS):
-        known = {path: node for path, node in before.items() if path.startswith(independent)}
-        if f"{root}/compaction" in before:  # an old page may have a value whose tombstone a newer page has lost
-            known = {path: node for path, node in known.items() if not is_page(path)}
-        after = await _read_below(tree, root, known)
-        if _significant(after) == _significant(before):
-            return after
-        before = after
-    raise BackupError(f"stream {root} changed during {ATTEMPTS} attempts to read it; pause its writer and try again")
-
-
-async def read_namespace(tree: RecordTree, path: str) -> list[TreeNode]:
-    """Read a consistent copy of a namespace's metadata nodes, parents first. Raises `BackupError`."""
+async def read_namespace(tree: RecordTree, path: str, on_open: OnOpen | None = None) -> list[TreeNode]:
+    """Read a copy of a namespace's metadata nodes, parents first. Raises `BackupError`."""
     binding = await tree.get(path, fresh=True)
     if binding is None or not is_bound(binding):
         raise BackupError(f"no stream namespace is bound at {path}")
-    before = await _read_below(tree, path, {})
-    for _ in range(ATTEMPTS):
-        nodes = {path: binding, **before}
-        roots = list(filter(_is_stream, before))
-        for start in range(0, len(roots), AT_ONCE):
-            for stream in await concurrently(_read_stream(tree, root) for root in roots[start : start + AT_ONCE]):
-                nodes |= stream
-        after = await _read_below(tree, path, {})
-        if _significant(after) == _significant(before):
-            return [TreeNode(namespace=path, path=p, stamp=nodes[p].stamp, data=nodes[p].data) for p in sorted(nodes)]
-        before = after
-    raise BackupError(
-        f"namespace {path} changed during {ATTEMPTS} attempts to read it; pause its sinks and maintenance and try again"
-    )
+    nodes = {path: binding} | await _NamespaceCopy(tree, path, on_open or (lambda _: asyncio.sleep(0))).read()
+    for each in list(nodes):
+        while len(each := parent_of(each)) > len(path) and each not in nodes:
+            nodes[each] = Node(b"", 0, 0)
+    return [TreeNode(namespace=path, path=p, stamp=nodes[p].stamp, data=nodes[p].data) for p in sorted(nodes)]
+
+
+class _NamespaceCopy:
+    """One reading of a namespace."""
+
+    def __init__(self, tree: RecordTree, path: str, on_open: OnOpen) -> None:
+        self._tree = tree
+        self._path = path
+        self._on_open = on_open
+        self._topics = f"{path}/{DIRECTORY}/topics"
+        self._sinks = f"{path}/{SINKS}"
+        self._streams: dict[str, StreamCopy] = {}
+        """By root node."""
+
+    async def read(self) -> Nodes:
+        markers = await self._markers()
+        nodes = await self._read_streams()
+        nodes |= await self._read_sinks(markers)
+        nodes |= await self._read_shared()
+        for stream in self._streams.values():
+            nodes |= stream.nodes
+        return nodes
+
+    # --- streams and topics ---
+
+    async def _read_streams(self) -> Nodes:
+        """Copy all streams. Return the topic list, and the directories that they are in."""
+        later = await self._topic_list()
+        for number in count(1):
+            topics = later
+            listed = await _read_below(self._tree, [self._path], lambda path: not self._is_shared(path))
+            roots = {path for path in listed if _is_stream(path)}
+            known, renaming = set(self._streams), self._renaming()
+            for root in sorted(roots - known):
+                name = parent_of(root).removeprefix(f"{self._path}/")
+                self._streams[root] = StreamCopy(self._tree, LogPaths(self._path, name), self._on_open)
+            due = [each for root, each in self._streams.items() if root not in known or each.renaming]
+            await gather_bounded(StreamCopy.read, due, AT_ONCE)
+            gone, later = await self._gone(), await self._topic_list()
+            outdated, unborn = self._changed_topics(topics, later)
+            if self._renaming() != renaming or any(self._is_renaming(each) for each in gone.values()):
+                if number == ATTEMPTS:
+                    raise BackupError(f"streams of {self._path} were being renamed during {ATTEMPTS} attempts")
+            elif number >= ROUNDS or (number > 1 and not (gone or outdated)):
+                break
+            for root in [*gone, *outdated, *unborn]:
+                self._streams.pop(root, None)
+        for root in [*self._superseded(gone), *unborn]:
+            self._streams.pop(root, None)
+        omitted = {each for root in roots - self._streams.keys() for each in (root, parent_of(root))}
+        omitted |= {parent_of(parent_of(root)) for root in unborn}
+        return {path: node for path, node in listed.items() if path not in omitted} | topics
+
+    def _is_shared(self, path: str) -> bool:
+        """Return whether a node is one of the namespace's own directories, which have no streams."""
+        name = path.removeprefix(f"{self._path}/")
+        return "/" not in name and is_reserved(name) and name != PARTS
+
+    def _renaming(self) -> dict[str, Nodes]:
+        """Return the streams that are renamed in steps. Both names must stay unchanged for a whole round."""
+        return {root: each.nodes for root, each in self._streams.items() if each.renaming}
+
+    @staticmethod
+    def _is_renaming(identity: Nodes) -> bool:
+        return any(node.data.startswith(RENAMING) for node in identity.values())
+
+    async def _gone(self) -> dict[str, Nodes]:
+        """Return the streams that were deleted or renamed since they were listed, each with its `identity` now."""
+        now = await read_nodes(self._tree, (path for each in self._streams.values() for path in each.identity))
+        found = {root: {p: now[p] for p in each.identity if p in now} for root, each in self._streams.items()}
+        return {root: each for root, each in found.items() if not each or each != self._streams[root].identity}
+
+    def _superseded(self, gone: Collection[str]) -> list[str]:
+        """Select the streams to omit among those that vanished in the last round. One that may have a new name stays,
+        unless it was also copied under that name."""
+
+        def segments(root: str) -> set[bytes]:
+            return {node.data for path, node in self._streams[root].nodes.items() if f"{root}/ledgers/" in path}
+
+        copied = {data for root in self._streams if gone and root not in gone for data in segments(root)}
+        return [root for root in gone if not self._streams[root].nodes or segments(root) & copied]
+
+    async def _topic_list(self) -> Nodes:
+        node = await self._tree.get(self._topics, fresh=True)
+        return {} if node is None else {self._topics: node}
+
+    def _changed_topics(self, before: Nodes, after: Nodes) -> tuple[list[str], list[str]]:
+        """Compare two topic lists. Return the root nodes of the streams whose topic was changed or deleted, and of
+        those that were not yet in service in the first."""
+        try:
+            old, new = (
+                decode_topics(each[self._topics].data, self._topics) if each else {} for each in (before, after)
+            )
+        except StreamMetadataError:  # a newer format is backed up all the same
+            return [], []
+        outdated: list[str] = []
+        unborn: list[str] = []
+        for name in sorted(old.keys() | new.keys()):
+            was, now = old.get(name), new.get(name)
+            if was is not None and now is not None and replace(now, leaders=was.leaders) == was:
+                continue
+            outdated += was.streams if was else ()
+            if now is not None and not now.adopted:
+                unborn += map(now.stream, range(was.partitions if was else 0, len(now.leaders)))
+        return [LogPaths(self._path, each).root for each in outdated], [LogPaths(self._path, e).root for e in unborn]
+
+    # --- sinks ---
+
+    async def _markers(self) -> Nodes:
+        return await read_nodes(self._tree, await child_paths(self._tree, self._sinks))
+
+    async def _read_sinks(self, before: Nodes) -> Nodes:
+        """Return the sinks' nodes. `before` are their markers from before the streams were read."""
+        for number in range(ATTEMPTS):
+            markers = await self._markers()
+            changed = [path for path in markers if markers[path] != before.get(path)]
+            in_parts = [path for path, node in markers.items() if _is_publishing(path, node)]
+            if changed and (number < ROUNDS or set(changed) & set(in_parts)):
+                await self._catch_up()
+            else:
+                nodes = await _read_below(self._tree, list(markers))
+                if await read_nodes(self._tree, in_parts) == {path: markers[path] for path in in_parts}:
+                    return nodes | markers
+            before = markers
+        raise BackupError(f"sinks of {self._path} were publishing in parts during {ATTEMPTS} attempts to read them")
+
+    async def _catch_up(self) -> None:
+        """Copy the streams again that have started or completed a segment."""
+        streams = {each.paths.segments: each for each in self._streams.values() if not each.renaming}
+        now = await read_nodes(self._tree, streams)
+
+        async def update(path: str) -> None:
+            stream = streams[path]
+            nodes, identity = stream.nodes, stream.identity
+            await stream.read()
+            if stream.identity != identity:  # the other streams and the topic list do not know of that
+                stream.nodes = nodes
+
+        await gather_bounded(update, [path for path in now if now[path] != streams[path].nodes.get(path)], AT_ONCE)
+
+    # --- the rest ---
+
+    async def _read_shared(self) -> Nodes:
+        """Read the nodes that concern no single stream, and those that deleted streams have left behind."""
+        taken = {self._topics, self._sinks}
+        for root, stream in self._streams.items():
+            paths, life = stream.paths, stream.nodes[root].stamp
+            taken |= {paths.truncation(life), paths.offload(life), settings_path(self._path, paths.name)}
+
+        def wanted(path: str) -> bool:
+            return path not in taken and (parent_of(path) != self._path or self._is_shared(path))
+
+        nodes, settings = await _read_below(self._tree, [self._path], wanted), parent_of(settings_path(self._path, "-"))
+        names = {path: unquote(path.rpartition("/")[2]) for path in nodes if parent_of(path) == settings}
+        owners = {LogPaths(self._path, name).root: path for path, name in names.items()}
+        for root in await read_nodes(self._tree, owners):  # a new stream of that name must not inherit them
+            del nodes[owners[root]]
+        return nodes
+
+
+def _is_publishing(path: str, marker: Node) -> bool:
+    try:
+        return decode_marker(marker.data, path).state is State.PUBLISHING
+    except StreamMetadataError:
+        return False
 
 
 async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str) -> None:

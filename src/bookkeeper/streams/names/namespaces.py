@@ -91,15 +91,20 @@ async def watch_names(tree: RecordTree, path: str) -> AsyncGenerator[frozenset[s
             yield frozenset(name for name in listing.names if not is_reserved(name)) if listing else frozenset()
 
 
+def settings_path(namespace: str, stream: str | None) -> str:
+    """Return the path of a stream's settings, or with None of the namespace's."""
+    return f"{namespace}/.config" if stream is None else f"{namespace}/.config/streams/{quote(stream, safe='')}"
+
+
 class NamespaceSettings:
     """The settings of a namespace and its streams, as JSON objects."""
 
     def __init__(self, tree: RecordTree, namespace: str) -> None:
         self._tree = tree
-        self._root = f"{namespace}/.config"
+        self._namespace = namespace
 
     def _path(self, stream: str | None) -> str:
-        return self._root if stream is None else f"{self._root}/streams/{quote(stream, safe='')}"
+        return settings_path(self._namespace, stream)
 
     async def get(self, stream: str | None = None) -> Versioned[dict[str, Any]] | None:
         """Return a stream's stored settings (the namespace's if `stream` is None), or None if there are none. Raises
