@@ -55,12 +55,13 @@ class History:
     async def settle(self):
         """Cause two passes over all records. Kafka starts one only for new records before its active segment.
 
-        In half of the histories, the log ends with a tombstone that must stay.
+        In half of the histories, the log ends with a tombstone that must stay. An earlier one could first reach
+        Kafka's cleaner in the last pass, which only starts its expiry.
         """
-        for _ in range(2):
+        for is_last in False, True:
             await self.append([(1, b"twice")] * 2)
             await self.append([(1100, b"once%d" % self.end)])
-            if self.ends_in_tombstone:
+            if self.ends_in_tombstone and is_last:
                 await self.append([(None, b"last%d" % self.end + bytes(1100))])  # large enough to end a segment
             await self.session.poll(self.read, lambda found: len({each[2] for each in found}) == len(found))
         if not self.keeps_tombstones:
