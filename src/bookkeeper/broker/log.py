@@ -20,6 +20,7 @@ from functools import partial
 from ..client.entry import LedgerEntry
 from ..client.reader import LedgerReader
 from ..errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
+from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
@@ -38,6 +39,7 @@ from .read_ahead import ReadAhead
 
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
+CONCURRENT_SIZES = 16
 
 FILL_SECONDS = 0.25
 """After this time, a read that has records opens no further segment."""
@@ -129,6 +131,8 @@ class Log:
         self._refreshing = asyncio.Lock()
         self._refreshed: Sequence[SegmentMetadata] | None = None
         """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
+        self._sizes: dict[int, int] = {}
+        """The bytes of completed segments by ledger id. A closed ledger never changes."""
         self._closed = False
 
     @property
@@ -151,6 +155,17 @@ class Log:
         await self._ahead.close()
         await self._stop_tailing()
         await self._cache_reader(None)
+
+    async def size_of(self, completed: Sequence[SegmentMetadata]) -> int:
+        """Return the bytes of the completed segments. Reads only the ledgers that the previous call did not have."""
+        ids = [each.stored_ledger_id for each in completed if each.stored_ledger_id is not None]
+        sizes = self._sizes = {each: self._sizes[each] for each in ids if each in self._sizes}
+
+        async def read(ledger_id: int) -> None:
+            sizes[ledger_id] = await self._context.ledgers.size(ledger_id)
+
+        await gather_bounded(read, [each for each in ids if each not in sizes], CONCURRENT_SIZES)
+        return sum(sizes.values())
 
     # --- the range of offsets ---
 

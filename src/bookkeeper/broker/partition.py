@@ -368,9 +368,8 @@ class Partition:
         """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
-        ledgers = self._shared.namespace.context.ledgers
-        sizes = [await ledgers.size_of(each) for each in self.log.ledger_segments if each.completed]
-        return sum(sizes) + size * all(each.number < number for each in self.log.ledger_segments if each.completed)
+        completed = [each for each in self.log.ledger_segments if each.completed]
+        return await self.log.size_of(completed) + size * all(each.number < number for each in completed)
 
     async def delete_records(self, offset: int) -> int:
         """Delete the records before an offset, or all with -1. Return the new start of the log."""

@@ -9,6 +9,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.topics import TopicExistsError, Topics, catalog, partition_offsets
 
 from .rig import simulated
@@ -244,6 +245,31 @@ async def test_topics_show_the_replicas_that_were_declared(k):
     await k.send(bytes(5000))
     described = await k.client.call(await k.client.leader("t", 0), "DescribeLogDirs", topics=None)
     assert 5000 < described["results"][0]["topics"][0]["partitions"][0]["partition_size"] < 5200
+
+
+@simulated()
+async def test_the_size_of_a_completed_segment_is_read_once(k, monkeypatch):
+    async def size():
+        described = await k.call("DescribeLogDirs", topics=None)
+        return described["results"][0]["topics"][0]["partitions"][0]["partition_size"] // 1000
+
+    async def counted(ledgers, ledger_id, read=StreamLedgers.size):
+        reads.append(ledger_id)
+        return await read(ledgers, ledger_id)
+
+    await k.create(segment_ms=1000)
+    for _ in range(5):
+        await k.send(bytes(1000))
+        await asyncio.sleep(3)
+    reads = []
+    monkeypatch.setattr(StreamLedgers, "size", counted)
+    assert ([await size(), await size()], len(reads)) == ([5, 5], 5)
+    await k.send(bytes(1000))
+    await asyncio.sleep(3)
+    assert (await size(), len(reads)) == (6, 6)
+    await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 4}]}])
+    await asyncio.sleep(1)
+    assert (await size(), len(reads)) == (2, 6)
 
 
 @simulated()
