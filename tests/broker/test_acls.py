@@ -58,7 +58,7 @@ def test_the_commands_need_no_broker_and_a_backup_restores_the_acls(tmp_path):
         ("add --principal User:a --operation Raed --topic t", "use All, Read"),
         ("add --principal User:a --operation Write --group g", "a group has no operation Write"),
         ("add --principal User:a --operation Read --topic shop*", "--prefixed"),
-        ("add --principal User:a --operation Read --topic t --host 10.0.0.0/8", "one IP address"),
+        ("add --principal User:a --operation Read --topic t --host 10.0.0.0/33", "a range such as"),
         ("list --principal a", "User:NAME"),
         ("remove --force", "pass --principal"),
     ],
@@ -142,12 +142,13 @@ def test_kafkas_tool_manages_the_acls_that_its_clients_need():
 
 
 @pytest.mark.interop
-def test_random_principals_get_the_same_responses_as_from_kafka(tmp_path):
+@pytest.mark.parametrize("version", [java.VERSION, java.NEWEST])
+def test_random_principals_get_the_same_responses_as_from_kafka(tmp_path, version):
     async def compare(comparison):
         await comparison.prepare()
         for seed in range(20):
             assert not (report := await comparison.check(seed)), report
         assert 0.15 < comparison.counts["denied"] / comparison.counts["steps"] < 0.7
 
-    with acl_comparison(tmp_path) as comparison:
+    with acl_comparison(tmp_path, version) as comparison:
         asyncio.run(compare(comparison))

@@ -6,7 +6,18 @@ import logging
 from collections.abc import Iterable
 
 from ..errors import BookKeeperError
-from ..streams.topics.acls import Acl, AclFilter, InvalidAclError, Operation, PatternType, Permission, ResourceType
+from ..streams.topics import OldBrokerError
+from ..streams.topics.acls import (
+    Acl,
+    AclFilter,
+    InvalidAclError,
+    Operation,
+    PatternType,
+    Permission,
+    ResourceType,
+    check_host,
+)
+from ..streams.topics.hosts import is_range
 from . import wire
 from .authorizer import CLUSTER, Access, Authorizer
 from .errors import Code, KafkaError, kafka_error
@@ -44,28 +55,22 @@ class AclApis:
         return _SUCCESS | {"resources": [entries[0] | {"acls": entries} for entries in resources.values()]}
 
     async def create_acls(self, request: Request[wire.CreateAclsRequest]) -> Message:
-        valid: list[Acl] = []
-
-        def validate(each: wire.AclCreation) -> Message:
-            resource = each["resource_type"], each["resource_name"], each["resource_pattern_type"]
-            try:
-                valid.append(
-                    Acl.from_codes(
-                        each["principal"], each["operation"], *resource, each["permission_type"], each["host"]
-                    )
-                )
-            except InvalidAclError as error:
-                return KafkaError(Code.INVALID_REQUEST, str(error)).fields()
-            return _SUCCESS
-
         try:
             self._check(request.access, Operation.ALTER)
-            results = await paced(validate, request.body["creations"])
-            await self._authorizer.store.add(valid)
-            await self._apply(request.access, "added", valid)
+            outcomes = await paced(_validated, request.body["creations"])
+            try:
+                await self._add(request.access, outcomes)
+            except OldBrokerError as error:
+                refusal = KafkaError(Code.UNSUPPORTED_VERSION, str(error))
+                outcomes = [refusal if isinstance(each, Acl) and is_range(each.host) else each for each in outcomes]
+                await self._add(request.access, outcomes)
         except BookKeeperError as error:
-            results = [_failure(error)] * len(request.body["creations"])
-        return {"results": results}
+            return {"results": [_failure(error)] * len(request.body["creations"])}
+        return {"results": [_SUCCESS if isinstance(each, Acl) else each.fields() for each in outcomes]}
+
+    async def _add(self, access: Access, outcomes: Iterable[Acl | KafkaError]) -> None:
+        await self._authorizer.store.add(valid := [each for each in outcomes if isinstance(each, Acl)])
+        await self._apply(access, "added", valid)
 
     async def delete_acls(self, request: Request[wire.DeleteAclsRequest]) -> Message:
         try:
@@ -85,6 +90,16 @@ class AclApis:
 
 def _failure(error: BookKeeperError) -> Message:
     return kafka_error(error, Code.REQUEST_TIMED_OUT).fields()
+
+
+def _validated(given: wire.AclCreation) -> Acl | KafkaError:
+    resource = given["resource_type"], given["resource_name"], given["resource_pattern_type"]
+    try:
+        acl = Acl.from_codes(given["principal"], given["operation"], *resource, given["permission_type"], given["host"])
+        check_host(acl.host)
+    except InvalidAclError as error:
+        return KafkaError(Code.INVALID_REQUEST, str(error))
+    return acl
 
 
 def _filter(given: wire.DescribeAclsRequest | wire.DeleteAclsFilter) -> AclFilter:

@@ -7,12 +7,11 @@ reveal whether the resource exists. Sets of operations are bit masks, as in Kafk
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import aclosing
-from functools import lru_cache
+from ipaddress import ip_network
 
 from ..errors import StreamMetadataError
 from ..streams.namespace import Namespace
@@ -26,7 +25,10 @@ from ..streams.topics.acls import (
     PatternType,
     Permission,
     ResourceType,
+    StoredAcls,
+    read_stored,
 )
+from ..streams.topics.hosts import parse_address, parse_range
 from ..streams.topics.members import exclude_old_brokers
 from .config import BrokerConfiguration
 from .errors import Code, KafkaError
@@ -53,38 +55,44 @@ _Client = tuple[str, str]
 """A principal and a host."""
 
 
-@lru_cache(1024)
 def _canonical_host(host: str) -> str:
     """Return one spelling for each IP address. Java writes IPv6 addresses in full, and Python abbreviates them."""
-    try:
-        address = ipaddress.ip_address(host.partition("%")[0])
-    except ValueError:
-        return host
-    return str(getattr(address, "ipv4_mapped", None) or address)
-
-
-def _with_wildcards(client: _Client) -> list[_Client]:
-    return [(principal, host) for principal in (client[0], "User:*") for host in (client[1], WILDCARD)]
+    return str(parse_address(host) or host)
 
 
 class AclIndex:
     """A fixed set of ACLs, indexed so that the cost of a decision does not grow with their number.
 
-    With `allow_unlisted`, everyone may use a resource to which no ACL applies.
+    With `allow_unlisted`, everyone may use a resource to which no ACL applies. The ACLs in `inert` match no client,
+    but still apply to their resources in that sense.
     """
 
-    def __init__(self, acls: Iterable[Acl] = (), allow_unlisted: bool = False) -> None:
+    def __init__(self, acls: Iterable[Acl] = (), allow_unlisted: bool = False, inert: Container[Acl] = ()) -> None:
         self._allow_unlisted = allow_unlisted
         self._patterns: dict[tuple[ResourceType, PatternType, str], dict[_Client, list[Acl]]] = {}
         self._writers: dict[_Client, list[Acl]] = defaultdict(list)
+        self._range_lengths: dict[int, set[int]] = {4: set(), 6: set()}
+        """The prefix lengths of the address ranges, by IP version."""
         for acl in acls:
-            client = acl.principal, _canonical_host(acl.host)
-            pattern = acl.resource_type, acl.pattern_type, acl.resource_name
-            self._patterns.setdefault(pattern, {}).setdefault(client, []).append(acl)
+            clients = self._patterns.setdefault((acl.resource_type, acl.pattern_type, acl.resource_name), {})
+            if acl in inert:
+                continue
+            if network := parse_range(acl.host):
+                self._range_lengths[network.version].add(network.prefixlen)
+            client = acl.principal, str(network or _canonical_host(acl.host))
+            clients.setdefault(client, []).append(acl)
             if acl.resource_type == TOPIC and acl.operation in (Operation.WRITE, Operation.ALL):
                 self._writers[client].append(acl)
         self._prefix_lengths = {len(name) for _, pattern, name in self._patterns if pattern == PatternType.PREFIXED}
         self._decisions: dict[tuple[_Client, ResourceType, str], int] = {}
+
+    def _aliases(self, client: _Client) -> list[_Client]:
+        """Return the principals and hosts by which an ACL can name a client."""
+        hosts = [client[1], WILDCARD]
+        if address := parse_address(client[1]):
+            lengths = self._range_lengths[address.version]
+            hosts += [str(ip_network((address, length), strict=False)) for length in lengths]
+        return [(principal, host) for principal in (client[0], "User:*") for host in hosts]
 
     def operations(self, client: _Client, kind: ResourceType, name: str) -> int:
         """Return the operations that a client may perform on a resource."""
@@ -99,10 +107,10 @@ class AclIndex:
     def _decide(self, client: _Client, kind: ResourceType, name: str) -> int:
         patterns = [(kind, PatternType.LITERAL, name), (kind, PatternType.LITERAL, WILDCARD)]
         patterns += [(kind, PatternType.PREFIXED, name[:length]) for length in self._prefix_lengths]
-        if not (listed := [*filter(None, map(self._patterns.get, patterns))]):
+        if not (listed := [self._patterns[each] for each in patterns if each in self._patterns]):
             return _EVERYTHING if self._allow_unlisted else 0
         allowed = denied = 0
-        for acl in (acl for each in _with_wildcards(client) for clients in listed for acl in clients.get(each, ())):
+        for acl in (acl for each in self._aliases(client) for clients in listed for acl in clients.get(each, ())):
             operations = _EVERYTHING if acl.operation == Operation.ALL else 1 << acl.operation
             if acl.permission_type == Permission.DENY:
                 denied |= operations
@@ -113,7 +121,7 @@ class AclIndex:
     def may_write_some_topic(self, client: _Client) -> bool:
         """Return whether the ACLs let a client write to at least one topic name, even if no such topic exists."""
         other = "\0"  # stands for a name, or the rest of one, that no ACL mentions
-        acls = (acl for each in _with_wildcards(client) for acl in self._writers.get(each, ()))
+        acls = (acl for each in self._aliases(client) for acl in self._writers.get(each, ()))
         names = [other, *(acl.resource_name + other * (acl.pattern_type == PatternType.PREFIXED) for acl in acls)]
         return any(self.operations(client, TOPIC, name) >> Operation.WRITE & 1 for name in names)
 
@@ -129,6 +137,7 @@ class Authorizer:
         """None while the ACLs are not loaded or cannot be decoded. Only super users have access then."""
         self.index = AclIndex()
         self.denials: Counter[tuple[ResourceType, Operation]] = Counter()
+        self._stored: StoredAcls | None = None
         self._namespace = namespace
         self._allow_unlisted = config.allow_everyone_if_no_acl_found
         self._refreshing = asyncio.Lock()
@@ -155,13 +164,14 @@ class Authorizer:
         """Reload and return the ACLs. Reads take turns, so that an older result never replaces a newer one."""
         async with self._refreshing:
             try:
-                acls = await self.store.read()
+                stored = await read_stored(self.store)
             except StreamMetadataError:
-                self.acls, self.index = None, AclIndex()
+                self._stored, self.acls, self.index = None, None, AclIndex()
                 raise
-            if acls is not self.acls:
-                self.acls, self.index = acls, AclIndex(acls, self._allow_unlisted)
-            return acls
+            if stored is not self._stored:
+                self._stored, self.acls = stored, stored.acls
+                self.index = AclIndex(stored.acls, self._allow_unlisted, stored.inert)
+            return stored.acls
 
     def deny(self, client: _Client, operation: Operation, kind: ResourceType, name: str) -> KafkaError:
         """Count and log a denial, and return the client's error."""

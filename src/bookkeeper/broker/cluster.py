@@ -26,7 +26,7 @@ from ..streams.namespace import Namespace
 from ..streams.topics import Topic, Topics
 from ..streams.topics.catalog import MAX_ATTEMPTS
 from ..streams.topics.configs import LARGEST_RECORD
-from ..streams.topics.members import Endpoint, Node, age_rank, read_brokers
+from ..streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
 from ..streams.topics.tables import Rows, Table
 from ..streams.topics.topic import DIRECTORY, State
 from .assignment import assign
@@ -39,9 +39,6 @@ RETRY = Backoff(first=0.1, longest=2.0)
 
 FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
-
-LEVEL = 1
-"""The feature level that this broker registers, for rolling upgrades (`Node.level`)."""
 
 LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 REMEMBERED_ADDRESSES = 2000

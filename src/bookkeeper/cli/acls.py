@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated
@@ -24,7 +23,9 @@ from ..streams.topics.acls import (
     PatternType,
     Permission,
     ResourceType,
+    read_stored,
 )
+from ..streams.topics.hosts import parse_address, parse_range
 from .options import JsonOption, grouped
 from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table, sure
 from .stream.common import ForceOption, NamespaceOptions
@@ -47,7 +48,7 @@ class AclOptions:
     on_cluster: Annotated[bool, typer.Option("--cluster", help="The cluster resource.")] = False
     prefixed: Annotated[bool, typer.Option("--prefixed", help="The topic and group names are prefixes.")] = False
     deny: Annotated[bool, typer.Option("--deny", help="ACLs that deny the operations.")] = False
-    host: Annotated[str | None, typer.Option(metavar="IP", help="The client's IP address.")] = None
+    host: Annotated[str | None, typer.Option(metavar="IP", help="The client's IP address, or a CIDR range.")] = None
 
     @property
     def permission(self) -> Permission:
@@ -94,11 +95,8 @@ def _check_effective(acl: Acl) -> None:
         raise InvalidAclError(
             "* is a wildcard only as a whole, literal name: for a prefix, omit it and pass --prefixed"
         )
-    try:
-        if acl.host != WILDCARD:
-            ipaddress.ip_address(acl.host)
-    except ValueError:
-        raise InvalidAclError(f"--host expects one IP address or *, not {acl.host!r}") from None
+    if not (acl.host == WILDCARD or parse_address(acl.host) or parse_range(acl.host)):
+        raise InvalidAclError(f"--host expects an IP address, a range such as 10.0.0.0/8, or *, not {acl.host!r}")
 
 
 def _print(acls: Iterable[Acl]) -> None:
@@ -114,7 +112,10 @@ async def _warn_unless_enforced(namespace: Namespace) -> None:
 def _select(at: NamespaceOptions, filters: list[AclFilter]) -> list[Acl]:
     async def work(namespace: Namespace, _: Runtime) -> frozenset[Acl]:
         await _warn_unless_enforced(namespace)
-        return await Acls(namespace).read()
+        stored = await read_stored(Acls(namespace))
+        if inert := sorted({acl.host for acl in stored.inert}):
+            print_notice(f"some ACLs for {', '.join(inert)} are from release 0.3.0 and match no client: see `doctor`")
+        return stored.acls
 
     stored = at.run(work)
     return sorted({acl for each in filters for acl in each.select(stored)})

@@ -40,12 +40,15 @@ ALL_ACLS = {
     **dict.fromkeys(["resource_name_filter", "principal_filter", "host_filter"]),
 }
 NAMES = {ResourceType.TOPIC: ["@t", "@t", "@u", "@", "*"], ResourceType.GROUP: ["@g", "@h", "@", "*"]}
+RANGES = "127.0.0.0/8", "127.0.0.1/32", "127.0.0.1/31", "127.000.9.9/08", "0.0.0.0/0", "127.0.0.2/31"
+RANGES += "::/0", "[::1]/64"
+INVALID_HOSTS = "", "127.0.0.0/33", "127.0.0/8", "127.0.0.0/255.0.0.0", "::1/129", "::ffff:127.0.0.0/104", "name/8"
 
 
 class AclGenerator(Generator):
-    def __init__(self, seed, versions, principals):
+    def __init__(self, seed, versions, principals, ranges):
         super().__init__(seed, versions)
-        self.principals, self.created = principals, []
+        self.principals, self.ranges, self.created = principals, ranges, []
 
     def step(self, api):
         while (step := super().step(api)).script in ("produce_and_close", "expire", "wait_for_record"):
@@ -69,11 +72,14 @@ class AclGenerator(Generator):
             "operation": self.choice([*OPERATIONS[kind], Operation.ALL, Operation.ALL, Operation.DELETE]),
             "permission_type": self.mostly(Permission.ALLOW, Permission.DENY),
         }
+        if self.ranges and self.random() < 0.4:
+            acl["host"] = self.choice(RANGES)
         self.created.append(acl)
         return acl
 
     def create_acls(self):
         odd = [{"resource_name": ""}, {"principal": "alice"}, {"principal": "Team:*"}, {"host": "name"}]
+        odd += [{"host": host} for host in INVALID_HOSTS if self.ranges]
         odd += [{"resource_type": kind} for kind in ResourceType]
         return self.change(creations=[self.acl() | self.mostly({}, *odd) for _ in range(self.randint(1, 4))])
 
@@ -141,9 +147,9 @@ def _sorted_acls(message):
 
 
 class AclComparison(Comparison):
-    def __init__(self, ports, contexts, principals, *arguments):
+    def __init__(self, ports, contexts, principals, ranges, *arguments):
         super().__init__(*arguments)
-        self.ports, self.contexts, self.principals = ports, contexts, principals
+        self.ports, self.contexts, self.principals, self.ranges = ports, contexts, principals, ranges
 
     def sessions(self):
         prefix = uuid.uuid4().hex[:8]
@@ -153,7 +159,7 @@ class AclComparison(Comparison):
         ]
 
     def generate(self, seed):
-        generator = AclGenerator(seed, self.versions, self.principals)
+        generator = AclGenerator(seed, self.versions, self.principals, self.ranges)
         acls = Step(
             "CreateAcls", 3, {"creations": [generator.acl() for _ in range(generator.randint(3, 40))]}, "change"
         )
@@ -214,4 +220,5 @@ def acl_comparison(directory: Path, version=VERSION, patience=300, allow_everyon
         EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS | shared | ours) as cluster,
         kafka_server(directory, KAFKA_SETTINGS | shared | kafkas, version, listeners[1]) as kafka,
     ):
-        yield AclComparison(ports, contexts, principals, cluster.bootstrap_servers, kafka, patience)
+        ranges = [*map(int, version.split("."))] >= [4, 4]
+        yield AclComparison(ports, contexts, principals, ranges, cluster.bootstrap_servers, kafka, patience)

@@ -10,6 +10,8 @@ from tests.support.programs import require
 
 HERE = Path(__file__).parent
 VERSION = "4.1.1"
+NEWEST = "4.4.0"
+"""The first release whose ACLs have address ranges."""
 
 
 @cache

@@ -83,9 +83,10 @@ class Rig:
     async def configure(self, name="t", **configs):
         await self.topics.configure(name, lambda _: {k.replace("_", "."): v and str(v) for k, v in configs.items()})
 
-    async def register_old_broker(self):
-        """Add node 9 as release 0.2.0 registers it, and return its membership."""
-        data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}}'
+    async def register_old_broker(self, release="0.2.0"):
+        """Add node 9 as that release registers it, and return its membership."""
+        more = {"0.2.0": b"", "0.3.0": b', "level": 1, "acls": true'}[release]
+        data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}%s}' % more
         member = await self.ns.context.tree.enter(
             f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data
         )

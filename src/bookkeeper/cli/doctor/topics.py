@@ -11,7 +11,7 @@ from ...doctor.picture import EXAMPLES
 from ...errors import BookKeeperError
 from ...streams.namespace import Namespace
 from ...streams.topics import Lag, StoredGroup, Topic, Topics, groups_lag, read_brokers, read_groups
-from ...streams.topics.acls import Acls
+from ...streams.topics.acls import Acls, read_stored
 from ...streams.topics.groups import TopicPartition
 from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, State
 from ..output import counted, text_of
@@ -30,7 +30,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     """Check a namespace's topics and consumer groups. Raises `MetadataError`."""
     catalog, path = Topics(namespace), namespace.path
     if not (topics := await catalog.stored()):
-        return await _unenforced_acls(namespace)
+        return [*await _unenforced_acls(namespace), *await _unconfirmed_ranges(namespace)]
     brokers = await read_brokers(namespace)
     if brokers and any(topic.offline(brokers) for topic in topics.values()):
         await asyncio.sleep(ASSIGNMENT_SECONDS)
@@ -38,6 +38,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     found = [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
     found += await _missing(namespace, catalog, topics.values())
     found += await _unenforced_acls(namespace)
+    found += await _unconfirmed_ranges(namespace)
     try:
         async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
             groups = await read_groups(namespace)
@@ -131,6 +132,30 @@ async def _unenforced_acls(namespace: Namespace) -> list[Finding]:
     what = f"{namespace.path} uses ACLs, but these brokers let every client do everything: {examples(unprotected)}"
     advice = "restart them with authorizer.class.name=StandardAuthorizer"
     return [Finding("acls-not-enforced", Severity.WARNING, what, advice)]
+
+
+async def _unconfirmed_ranges(namespace: Namespace) -> list[Finding]:
+    stored, path = await read_stored(Acls(namespace)), namespace.path
+    if not (acls := sorted(stored.unconfirmed)):
+        return []
+    inert, effects = stored.inert, ("upgraded brokers enforce it", "matches no client")
+    described = (
+        f"{acl.permission_type.label} {acl.operation.label} on {acl.resource_type.label} {acl.resource_name!r} for "
+        f"{acl.principal!r} from {acl.host!r} ({effects[acl in inert]})"
+        for acl in acls
+    )
+    options = "--principal PRINCIPAL --operation OPERATION --topic TOPIC --host RANGE"
+    return [
+        Finding(
+            "acl-ranges-unconfirmed",
+            Severity.WARNING,
+            f"release 0.3.0 stored {counted(len(acls), 'ACL')} in {path} with an address range, and ignored it: "
+            + examples(described),
+            f"once all brokers are upgraded, review them with {_command('acl list', path)}. Add each wanted one again, "
+            f"as in {_command(f'acl add {options}', path)}, and remove the others, as in "
+            f"{_command(f'acl remove {options}', path)}",
+        )
+    ]
 
 
 def _lagging(

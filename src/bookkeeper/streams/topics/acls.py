@@ -1,21 +1,26 @@
 """Kafka's access control lists (ACLs), and the record that stores them (spec broker §8).
 
 Only brokers enforce them. The enumerations have the values of Kafka's protocol, which are also the stored ones.
+
+Release 0.3.0 stored address ranges but never matched them. So that an upgrade grants nothing, a range allows access
+only once it is *confirmed*, by being added again. A record with confirmed ranges has a format that 0.3.0 refuses.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
 from ...metadata.tree import Node
 from ..namespace import Namespace
-from .errors import TopicError, TopicLimitError
+from .errors import OldBrokerError, TopicError, TopicLimitError
+from .hosts import is_range, parse_range
+from .members import old_brokers
 from .tables import MAX_ATTEMPTS
 from .topic import DIRECTORY
 
@@ -27,6 +32,9 @@ MAX_TEXT = 1000
 """The most characters in a resource name, principal or host."""
 MAX_MATCHES = 100_000
 """The most ACLs that one removal reports. Overlapping filters report an ACL several times."""
+
+RANGES_LEVEL = 2
+"""The feature level from which brokers match address ranges."""
 
 
 class InvalidAclError(TopicError):
@@ -107,7 +115,7 @@ class Acl(NamedTuple):
     pattern_type: PatternType = PatternType.LITERAL
     permission_type: Permission = Permission.ALLOW
     host: str = WILDCARD
-    """The client's IP address."""
+    """The client's IP address, or a range such as `10.0.0.0/8`."""
 
     @classmethod
     def from_codes(
@@ -140,6 +148,38 @@ class Acl(NamedTuple):
         return {name: str(getattr(value, "label", value)) for name, value in self._asdict().items()}
 
 
+def check_host(host: str) -> None:
+    """Raise `InvalidAclError` unless a new ACL may have this host. Stored ones may have any."""
+    if not host:
+        raise InvalidAclError("an ACL needs a host: use * for all hosts")
+    if is_range(host) and parse_range(host) is None:
+        raise InvalidAclError(f"the host {host!r} is not an address range such as 10.0.0.0/8 or 2001:db8::/32")
+
+
+class StoredAcls(NamedTuple):
+    """The contents of the record."""
+
+    acls: frozenset[Acl] = frozenset()
+    confirmed: frozenset[Acl] = frozenset()
+    """Those of `acls` with an address range that a release after 0.3.0 has added."""
+
+    @property
+    def unconfirmed(self) -> frozenset[Acl]:
+        """The ACLs with an address range that release 0.3.0 stored."""
+        return frozenset(acl for acl in self.acls if is_range(acl.host)) - self.confirmed
+
+    @property
+    def inert(self) -> frozenset[Acl]:
+        """The ACLs with an address range that match no client."""
+        return frozenset(
+            acl for acl in self.unconfirmed if acl.permission_type == Permission.ALLOW or not parse_range(acl.host)
+        )
+
+    def without(self, acls: Iterable[Acl]) -> StoredAcls:
+        kept = self.acls.difference(acls)
+        return StoredAcls(kept, self.confirmed & kept)
+
+
 class AclFilter(NamedTuple):
     """Selects the ACLs that match every filter field that is not None. `*` is matched literally, not as a wildcard."""
 
@@ -166,19 +206,29 @@ class Acls:
 
     def __init__(self, namespace: Namespace) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/acls"
+        self._namespace = namespace
         self._tree = namespace.context.tree
-        self._decoded = b"", frozenset[Acl]()
+        self._decoded = b"", StoredAcls()
         self._updating = asyncio.Lock()
 
     async def read(self) -> frozenset[Acl]:
-        return self._decode(await self._tree.get(self.path, fresh=True))
+        return (await read_stored(self)).acls
 
     async def add(self, acls: Iterable[Acl]) -> None:
-        """Store the ACLs that do not exist yet. Raises `InvalidAclError` and `TopicLimitError`."""
+        """Store the ACLs that do not exist yet. Raises `InvalidAclError` and `TopicLimitError`, and for an address
+        range `OldBrokerError` while a broker that would ignore it is registered."""
         valid = {Acl.from_codes(*acl) for acl in acls}
+        for acl in valid:
+            check_host(acl.host)
+        ranges = {acl for acl in valid if is_range(acl.host)}
+        if ranges and (old := await old_brokers(self._namespace, RANGES_LEVEL)):
+            raise OldBrokerError(
+                "an ACL cannot have an address range while a broker of release 0.3.0 or earlier is registered: upgrade "
+                f"or stop {', '.join(node.address for node in old)}"
+            )
 
-        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
-            return stored | valid
+        async def change(stored: StoredAcls) -> StoredAcls:
+            return StoredAcls(stored.acls | valid, stored.confirmed | ranges)
 
         await self._update(change)
 
@@ -186,15 +236,15 @@ class Acls:
         """Delete the ACLs that match any filter, and return a list of matches per filter. Raises `TopicLimitError`."""
         selected: list[list[Acl]] = []
 
-        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
+        async def change(stored: StoredAcls) -> StoredAcls:
             selected.clear()
             matches = 0
             for each in filters:
-                selected.append(each.select(stored))
+                selected.append(each.select(stored.acls))
                 if (matches := matches + len(selected[-1])) > MAX_MATCHES:
                     raise TopicLimitError(f"the filters have more than {MAX_MATCHES:,} matches: use fewer filters")
                 await asyncio.sleep(0)
-            return stored.difference(*selected)
+            return stored.without(acl for acls in selected for acl in acls)
 
         await self._update(change)
         return selected
@@ -203,12 +253,12 @@ class Acls:
         """Remove exactly these ACLs, if they exist."""
         unwanted = set(acls)
 
-        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
-            return stored - unwanted
+        async def change(stored: StoredAcls) -> StoredAcls:
+            return stored.without(unwanted)
 
         await self._update(change)
 
-    async def _update(self, change: Callable[[frozenset[Acl]], Awaitable[frozenset[Acl]]]) -> None:
+    async def _update(self, change: Callable[[StoredAcls], Awaitable[StoredAcls]]) -> None:
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
                 old = self._decode(node := await self._tree.get(self.path, fresh=True))
@@ -223,15 +273,15 @@ class Acls:
                     return
         raise StreamConflictError("the ACLs have too many concurrent changes; try again")
 
-    def _decode(self, node: Node | None) -> frozenset[Acl]:
+    def _decode(self, node: Node | None) -> StoredAcls:
         if node is None or not node.data:
-            return frozenset()
+            return StoredAcls()
         if node.data != self._decoded[0]:
             try:
-                if (record := json.loads(node.data))["v"] != 1:
+                if (record := json.loads(node.data))["v"] not in (1, 2):
                     raise ValueError(f"unknown format version {record['v']}")
-                acls = (Acl.from_codes(principal, *row) for principal, rows in record["acls"].items() for row in rows)
-                self._decoded = node.data, frozenset(acls)
+                confirmed = _from_rows(record["ranges"] if record["v"] == 2 else {})
+                self._decoded = node.data, StoredAcls(_from_rows(record["acls"]) | confirmed, confirmed)
             except (ValueError, KeyError, TypeError, AttributeError, InvalidAclError) as error:
                 raise StreamMetadataError(
                     f"cannot read the ACLs at {self.path} ({error!r}): upgrade if a newer release wrote them, or "
@@ -240,11 +290,27 @@ class Acls:
         return self._decoded[1]
 
 
-def _encode(acls: Iterable[Acl]) -> bytes:
+async def read_stored(store: Acls) -> StoredAcls:
+    """Read the ACLs, with the state of their address ranges. Raises `StreamMetadataError` and `MetadataError`."""
+    return store._decode(await store._tree.get(store.path, fresh=True))
+
+
+def _from_rows(by_principal: Mapping[str, Iterable[Sequence[Any]]]) -> frozenset[Acl]:
+    return frozenset(Acl.from_codes(principal, *row) for principal, rows in by_principal.items() for row in rows)
+
+
+def _to_rows(acls: Iterable[Acl]) -> dict[str, list[object]]:
     rows: dict[str, list[object]] = {}
     for acl in sorted(acls):
         rows.setdefault(acl.principal, []).append(acl[1:])
-    data = json.dumps({"v": 1, "acls": rows}, separators=(",", ":")).encode()
+    return rows
+
+
+def _encode(stored: StoredAcls) -> bytes:
+    record: dict[str, object] = {"v": 1, "acls": _to_rows(stored.acls - stored.confirmed)}
+    if stored.confirmed:
+        record |= {"v": 2, "ranges": _to_rows(stored.confirmed)}
+    data = json.dumps(record, separators=(",", ":")).encode()
     if len(data) > MAX_BYTES:
         raise TopicLimitError(f"the ACLs would exceed {MAX_BYTES:,} bytes: replace literal names by prefixes")
     return data

@@ -16,6 +16,9 @@ SEQUENCE_DIGITS = 10
 VERSION_FENCE = "this-namespace-needs-a-release-after-0.2.0"
 """An empty record among the registrations. Release 0.2.0 cannot parse it, and prints its name in the error."""
 
+LEVEL = 2
+"""The feature level that brokers of this release register (`Node.level`)."""
+
 
 class Endpoint(NamedTuple):
     """The address that a broker advertises for one listener."""
@@ -36,7 +39,8 @@ class Node(NamedTuple):
     path: str = ""
     """Its ephemeral record."""
     level: int = 0
-    """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB; else 1."""
+    """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB. 1 for release 0.3.0,
+    which lacks the address ranges and topic configurations of Kafka 4.4. Otherwise 2."""
     acls: bool = False
     """Whether it enforces ACLs."""
 
@@ -77,9 +81,14 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     return brokers
 
 
-async def old_brokers(namespace: Namespace) -> list[Node]:
-    """Return the registered brokers that still run release 0.2.0 of this package."""
-    return [node for node in (await read_brokers(namespace)).values() if not node.level]
+async def old_brokers(namespace: Namespace, level: int = 1) -> list[Node]:
+    """Return the registered brokers below a feature level; by default, those of release 0.2.0."""
+    return [node for node in (await read_brokers(namespace)).values() if node.level < level]
+
+
+async def lowest_level(namespace: Namespace) -> int:
+    """Return the feature level that all registered brokers have."""
+    return min((node.level for node in (await read_brokers(namespace)).values()), default=LEVEL)
 
 
 async def exclude_old_brokers(namespace: Namespace, feature: str) -> None:
