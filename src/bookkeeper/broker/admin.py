@@ -475,5 +475,5 @@ def _altered(change: wire.IncrementalAlterableConfig, old: str | None) -> str | 
         return value
     if operation not in (_APPEND, _SUBTRACT) or value is None or change["name"] != "cleanup.policy":
         raise KafkaError(Code.INVALID_CONFIG, f"operation {operation} with this value is invalid for {change['name']}")
-    items, given = set((old or "delete").split(",")), set(map(str.strip, value.split(",")))
-    return ",".join(sorted(items | given if operation == _APPEND else items - given))
+    items, given = set(("delete" if old is None else old).split(",")), set(map(str.strip, value.split(",")))
+    return ",".join(sorted(filter(None, items | given if operation == _APPEND else items - given)))

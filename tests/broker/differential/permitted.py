@@ -29,6 +29,7 @@ PERMITTED = [
         "",
     ),
     ("Configurations", r"DescribeConfigs 0 .*/message.(downconversion|format|timestamp.difference)[a-z.]* None .*", ""),
+    ("Configurations", r".*/configs/(max.decompressed|remote.copy.lag|errors.deadletterqueue)[a-z.]* None .*", ""),
     ("Highest timestamp", r"ListOffsets .*error_code 0 deleted", ""),
     ("Several faults", r"Produce .*error_code 32 87", r"\(\w+, None, \d"),
     ("Compression", r"(Produce [3-6]|Fetch \d) .*error_code \d+ 76", ""),

@@ -14,7 +14,7 @@ from bookkeeper.client.store import Calls
 from bookkeeper.streams.stream import Stream
 
 from .rig import simulated
-from .test_topics import configs_of
+from .test_topics import alter, configs_of
 
 
 def auto(**limits):
@@ -173,3 +173,24 @@ def test_stream_policy_shows_inherited_limits_and_only_retention_options_end_tha
         assert (await k.topics.policy(await k.topics.get("t"), 0)).retention.age_limit == later
 
     run()
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_an_empty_cleanup_policy_keeps_every_record(k):
+    await k.ns.set_policy(StreamPolicy(auto(max_age=1)))
+    await k.create(cleanup_policy="", retention_ms=1000, segment_ms=1000)
+    for _ in range(3):
+        await k.send(b"without a key")
+        await k.restart()
+    assert (await start_after(k, 20), (await configs_of(k))["cleanup.policy"]) == (0, "")
+    assert not (await k.ns.purge("t/0")).deleted
+    assert b'"cleanup.policy":"none"' in (await k.ns.context.tree.get(k.topics.path)).data  # safe for release 0.3.0
+    await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 1}]}])
+    assert await k.offset(-2) == 1
+
+    await alter(k, 2, "cleanup.policy", "delete")
+    assert (await configs_of(k))["cleanup.policy"] == "delete"
+    assert await start_after(k, 20) == 3
+    await alter(k, 3, "cleanup.policy", "delete")
+    await k.send(b"kept")
+    assert await start_after(k, 20) == 3

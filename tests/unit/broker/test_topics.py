@@ -85,9 +85,7 @@ async def test_configurations_change_only_the_policy_groups_that_they_name(k):
     assert await alter(k, 2, "cleanup.policy", "compact") is await alter(k, 3, "cleanup.policy", "delete") is Code.NONE
     assert ((await k.topics.get("t")).compacted, (await k.ns.policy("t")).retention) == (True, RetentionPolicy())
     assert not (await k.topics.get("t")).compacts  # the stream cannot store keys
-    assert (
-        await alter(k, 3, "cleanup.policy", "compact") is await alter(k, 2, "retention.ms", "1") is Code.INVALID_CONFIG
-    )
+    assert await alter(k, 2, "cleanup.policy", "none") is await alter(k, 2, "retention.ms", "1") is Code.INVALID_CONFIG
     resource = {"resource_type": 2, "resource_name": "t", "configs": [{"name": "max.message.bytes", "value": "100"}]}
     await k.call("AlterConfigs", resources=[resource])
     configs = await configs_of(k)
@@ -312,3 +310,25 @@ async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(
     await old.leave()
     assert (await alter(k, 0, name, "true"), (await configs_of(k))[name]) == (Code.NONE, "true")
     assert (await alter(k, 1, name), (await k.topics.get("t")).configs) == (Code.NONE, {})
+
+
+@pytest.mark.parametrize(
+    ("name", "default", "other", "invalid"),
+    [
+        ("max.decompressed.message.bytes", "2147483639", "1", "0"),
+        ("remote.copy.lag.ms", "0", "-1", "-2"),
+        ("remote.copy.lag.bytes", "-1", "0", "-2"),
+        ("errors.deadletterqueue.group.enable", "false", "true", "1"),
+    ],
+)
+@simulated()
+async def test_configurations_of_kafka_4_4_are_stored_once_all_brokers_know_them(k, name, default, other, invalid):
+    old = await k.register_old_broker("0.3.0")
+    await k.create(**{name: default}, remote_log_copy_disable="true")
+    assert [await alter(k, 0, name, value) for value in (default, other)] == [Code.NONE, Code.INVALID_CONFIG]
+    assert (await k.topics.get("t")).configs == {"remote.log.copy.disable": "true"}
+    await old.leave()
+    assert [await alter(k, 0, name, value) for value in (other, invalid)] == [Code.NONE, Code.INVALID_CONFIG]
+    assert (await configs_of(k))[name] == other
+    await alter(k, 1, name)
+    assert name not in {**(await k.topics.get("t")).configs, **await configs_of(k)}

@@ -31,13 +31,13 @@ from ..rows.schema import SCHEMA
 from ..stream import Stream
 from .configs import (
     LAGS,
-    NEWER_THAN_LEVEL_0,
+    LEVELS,
     check_lags,
     checked_configs,
     compaction_policy,
     configured_settings,
     effective_policy,
-    for_level_0,
+    for_level,
     merged_configs,
     with_compaction,
 )
@@ -49,7 +49,7 @@ from .errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
-from .members import exclude_old_brokers, old_brokers
+from .members import exclude_old_brokers, lowest_level
 from .tables import Rows, Table
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
@@ -254,8 +254,8 @@ class Topics:
         """
         check_topic_name(name)
         check_lags(configs := checked_configs(configs or {}))
-        if NEWER_THAN_LEVEL_0 & configs.keys():
-            configs = merged_configs({}, for_level_0(configs) if await old_brokers(self._namespace) else configs)
+        if LEVELS.keys() & configs.keys():
+            configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
         topic = self._new(name, partitions, configs)
         factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
         stale, found = await self._survey(stored := await self.stored(), [name])
@@ -334,7 +334,7 @@ class Topics:
         def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
-            configs = merged_configs(topic.configs, for_level_0(wanted) if old_broker else wanted)
+            configs = merged_configs(topic.configs, for_level(wanted, level))
             changed = replace(topic, configs=configs, state=State.CHANGING)
             if may_compact and changed.requests_compaction and not topic.requests_compaction:
                 changed = replace(changed, compaction_enabled=True)
@@ -344,7 +344,7 @@ class Topics:
             return {name: changed}
 
         await self.adopt([name])
-        old_broker, may_compact = bool(await old_brokers(self._namespace)), True
+        level, may_compact = await lowest_level(self._namespace), True
         planned = change(stored := await self.stored())[name]
         if planned.compacts and not stored[name].compacts:
             try:

@@ -14,7 +14,7 @@ from ..retention import policies
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import INHERITING, MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy
 from .errors import InvalidTopicConfigError
-from .topic import Configs, Topic
+from .topic import Configs, Topic, has_retention
 
 MAX_INT, MAX_LONG = (1 << 31) - 1, (1 << 63) - 1
 MAX_VALUE_LENGTH = 200
@@ -41,9 +41,12 @@ NUMBERS = {
     "local.retention.bytes": (-2, -2, MAX_LONG),
     "local.retention.ms": (-2, -2, MAX_LONG),
     "max.compaction.lag.ms": (1, MAX_LONG, MAX_LONG),
+    "max.decompressed.message.bytes": (1, MAX_INT - 8, MAX_INT - 8),
     "message.timestamp.difference.max.ms": (0, MAX_LONG, MAX_LONG),
     "min.compaction.lag.ms": (0, 0, MAX_LONG),
     "min.insync.replicas": (1, 1, MAX_INT),
+    "remote.copy.lag.bytes": (-1, -1, MAX_LONG),
+    "remote.copy.lag.ms": (-1, 0, MAX_LONG),
     "segment.index.bytes": (4, 10 << 20, MAX_INT),
     "segment.jitter.ms": (0, 0, MAX_LONG),
 }
@@ -52,10 +55,15 @@ NUMBERS = {
 _BOOLEAN = "(?i)true|false", "false", "true or false"
 _REPLICAS = r"\*|([0-9]+:[0-9]+(,|$))*", "", "* or a list of PARTITION:BROKER"
 TEXTS = {
-    "cleanup.policy": ("(compact|delete)(,compact|,delete)?", "delete", "delete or compact or compact,delete"),
+    "cleanup.policy": (
+        "|(compact|delete)(,compact|,delete)?",
+        "delete",
+        "delete or compact or compact,delete or nothing",
+    ),
     "message.timestamp.type": ("CreateTime|LogAppendTime", "CreateTime", "CreateTime or LogAppendTime"),
     "compression.type": ("producer|uncompressed|gzip|snappy|lz4|zstd", "producer", "producer, uncompressed or a codec"),
     "min.cleanable.dirty.ratio": (r"0|0?\.[0-9]+|1(\.0*)?|[0-9](\.[0-9]+)?[eE]-0*[1-9][0-9]*", "0.5", "0 to 1"),
+    "errors.deadletterqueue.group.enable": _BOOLEAN,
     "follower.replication.throttled.replicas": _REPLICAS,
     "leader.replication.throttled.replicas": _REPLICAS,
     "message.downconversion.enable": _BOOLEAN,
@@ -73,8 +81,22 @@ BOOLEANS = frozenset(name for name, kind in TEXTS.items() if kind is _BOOLEAN)
 KAFKA_3 = frozenset({"message.downconversion.enable", "message.format.version", "message.timestamp.difference.max.ms"})
 """Kafka 4 refuses these, so they are reported only where they are set."""
 
-NEWER_THAN_LEVEL_0 = frozenset({"remote.log.copy.disable", "remote.log.delete.on.disable"})
-"""A broker of release 0.2.0 refuses AlterConfigs for a topic whose record has one of these, even if it was reset."""
+KAFKA_4_4 = frozenset(
+    {
+        "errors.deadletterqueue.group.enable",
+        "max.decompressed.message.bytes",
+        "remote.copy.lag.bytes",
+        "remote.copy.lag.ms",
+    }
+)
+"""Earlier Kafka refuses these, so they too are reported only where they are set."""
+
+LEVELS = {"remote.log.copy.disable": 1, "remote.log.delete.on.disable": 1} | dict.fromkeys(KAFKA_4_4, 2)
+"""The feature level that introduced each later configuration. A broker below it refuses AlterConfigs for a topic whose
+record has that key, even if it was reset."""
+
+_RELEASES = "0.2.0", "0.3.0"
+"""By feature level."""
 
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
@@ -114,20 +136,21 @@ def _checked(name: str, given: str) -> str:
     raise InvalidTopicConfigError(f"{name}={ascii(value[:MAX_VALUE_LENGTH])[1:-1]} is invalid: expected {expected}")
 
 
-def for_level_0(configs: Configs) -> dict[str, str | None]:
-    """Return a topic's configurations with the keys unknown to release 0.2.0 set to None, so that such brokers can read
-    them. Raises `InvalidTopicConfigError` if one of these keys has a non-default value."""
-    for name in sorted(NEWER_THAN_LEVEL_0 & configs.keys()):
-        if configs[name] not in (None, TEXTS[name][1]):
+def for_level(configs: Configs, level: int) -> dict[str, str | None]:
+    """Return a topic's configurations with the keys that brokers of a feature level lack set to None, so that they can
+    read them. Raises `InvalidTopicConfigError` if one of these keys has a non-default value."""
+    unknown = sorted(name for name in configs if LEVELS.get(name, 0) > level)
+    for name in unknown:
+        if configs[name] not in (None, str((NUMBERS.get(name) or TEXTS[name])[1])):
             raise InvalidTopicConfigError(
-                f"{name} cannot be set while a broker of release 0.2.0 runs: upgrade it first"
+                f"{name} cannot be set while a broker of release {_RELEASES[level]} runs: upgrade it first"
             )
-    return {name: None if name in NEWER_THAN_LEVEL_0 else value for name, value in configs.items()}
+    return {**configs, **dict.fromkeys(unknown)}
 
 
 def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
     """Return a topic's configurations with validated changes applied. A value of None marks one that was reset."""
-    resettable = old.keys() - NEWER_THAN_LEVEL_0
+    resettable = old.keys() - LEVELS.keys()
     return {name: value for name, value in {**old, **changes}.items() if value is not None or name in resettable}
 
 
@@ -199,7 +222,7 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
     if RETENTION & configs.keys():
         before = None if _inherits(topic, model) else decode_policy(model, topic.name).retention
         policy, inherits = replace(policy, retention=_retention(topic, before)), before is None
-    if configs.get("cleanup.policy") and not topic.requests_compaction:
+    if configs.get("cleanup.policy") is not None and not topic.requests_compaction:
         policy = replace(policy, compaction=None)  # also one that was set natively
     if ROLLING & configs.keys():
         roll_age = max(number(configs, "segment.ms") / 1000, MIN_ROLL_AGE)
@@ -224,7 +247,7 @@ def _retention(topic: Topic, before: RetentionPolicy | None) -> RetentionPolicy 
     Limits that the topic does not set come from `before`, the policy already stored for the stream.
     """
     configs = topic.configs
-    if topic.compacted:
+    if not has_retention(topic):
         return RetentionPolicy()
     if not any(map(configs.get, RETENTION - {"cleanup.policy"} if before is None else RETENTION)):
         return None
@@ -253,7 +276,7 @@ def upgraded_settings(topic: Topic, own: Settings) -> Settings:
     """Return a partition's settings with a size limit from release 0.2.0 migrated. That release stored only
     `retention.bytes + segment.bytes`, so the exact `retention.bytes` is added as `keep_bytes`."""
     retention, size = decode_policy(own, topic.name).retention, number(topic.configs, "retention.bytes")
-    if retention is None or size in (-1, retention.keep_bytes) or topic.compacted:
+    if retention is None or size in (-1, retention.keep_bytes) or not has_retention(topic):
         return own
     if retention.max_bytes != size + number(topic.configs, "segment.bytes"):
         return own
@@ -265,7 +288,7 @@ def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPo
     """Return a partition's stream policy, combining topic configs, stream settings and namespace defaults."""
     own = with_compaction(topic, upgraded_settings(topic, own))
     policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
-    if policy.retention is None or policies.RETENTION not in own or topic.compacted:
+    if policy.retention is None or policies.RETENTION not in own or not has_retention(topic):
         return policy
     retention = policy.retention
     if _inherits(topic, own):
@@ -287,4 +310,4 @@ def default_configs(effective: StreamPolicy) -> dict[str, str]:
         values["segment.ms"] = MAX_LONG if write.roll_age is None else round(min(write.roll_age * 1000, MAX_LONG))
         values["segment.bytes"] = min(write.roll_bytes or MAX_LONG, (1 << 31) - 1)
     texts = {name: default for name, (_, default, _) in TEXTS.items()}
-    return {name: str(value) for name, value in (values | texts).items() if name not in KAFKA_3}
+    return {name: str(value) for name, value in (values | texts).items() if name not in KAFKA_3 | KAFKA_4_4}

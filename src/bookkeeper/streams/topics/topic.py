@@ -21,6 +21,9 @@ OFFSETS_TOPIC = "__consumer_offsets"
 _COMPACTION_ENABLED = "compaction.enabled"
 """Stored among the configurations, because release 0.2.0 refuses or drops a new field elsewhere in the topic list."""
 
+_NO_CLEANUP = "none"
+"""Stored for an empty `cleanup.policy`. Earlier releases take that for `delete`, but delete nothing with this."""
+
 _NAME = re.compile(r"[a-zA-Z0-9_-][a-zA-Z0-9._-]{0,248}")
 
 Configs = Mapping[str, str | None]
@@ -84,7 +87,7 @@ class Topic:
     @property
     def compacted(self) -> bool:
         """Whether `cleanup.policy` is `compact` without `delete`, so that retention does not apply."""
-        return "delete" not in (self.configs.get("cleanup.policy") or "delete")
+        return self.requests_compaction and not has_retention(self)
 
     @property
     def requests_compaction(self) -> bool:
@@ -102,6 +105,11 @@ class Topic:
         return self.requests_compaction and not self.compaction_enabled
 
 
+def has_retention(topic: Topic) -> bool:
+    """Return whether a topic's `cleanup.policy` includes `delete`, as the default does."""
+    return (policy := topic.configs.get("cleanup.policy")) is None or "delete" in policy
+
+
 def is_topic_name(name: str) -> bool:
     """Return whether Kafka clients may use this topic name."""
     return _NAME.fullmatch(name) is not None and name != OFFSETS_TOPIC
@@ -117,7 +125,10 @@ def check_topic_name(name: str) -> None:
 
 
 def _stored_configs(topic: Topic) -> Configs:
-    return {**topic.configs, _COMPACTION_ENABLED: "true"} if topic.compaction_enabled else topic.configs
+    configs = topic.configs
+    if configs.get("cleanup.policy") == "":
+        configs = {**configs, "cleanup.policy": _NO_CLEANUP}
+    return {**configs, _COMPACTION_ENABLED: "true"} if topic.compaction_enabled else configs
 
 
 def encode_topics(topics: Mapping[str, Topic]) -> bytes:
@@ -137,6 +148,8 @@ def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
         topics = {}
         for name, (topic_id, partitions, leaders, configs, origin, state) in record["topics"].items():
             enabled = configs.pop(_COMPACTION_ENABLED, None) == "true"
+            if configs.get("cleanup.policy") == _NO_CLEANUP:
+                configs["cleanup.policy"] = ""
             topics[name] = Topic(
                 name, topic_id, partitions, tuple(leaders), configs, Origin(origin), State(state), enabled
             )
