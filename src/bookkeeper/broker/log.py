@@ -131,8 +131,7 @@ class Log:
         self._refreshing = asyncio.Lock()
         self._refreshed: Sequence[SegmentMetadata] | None = None
         """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
-        self._sizes: dict[int, int] = {}
-        """The bytes of completed segments by ledger id. A closed ledger never changes."""
+        self._sizes: dict[int, int] = {}  # of completed segments, by ledger id
         self._closed = False
 
     @property
