@@ -13,6 +13,7 @@ from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.streams.topics import OldBrokerError, Topics, read_brokers
+from bookkeeper.streams.topics.members import LEVEL
 from bookkeeper.testing import EmbeddedCluster
 from tests.chaos.process import until
 from tests.long.process import ROOT
@@ -104,18 +105,18 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
         await upgrade.check([0, 0])
 
         await upgrade.start(0, "new")  # the controller is old
-        await upgrade.check([1, 0])
+        await upgrade.check([LEVEL, 0])
         await upgrade.create(0, "new", {"retention.bytes": 10**9, "remote.log.copy.disable": "false"})
         await upgrade.configure(1, "new", {"max.message.bytes": 3_000_000})
         await upgrade.create(0, "table", {"cleanup.policy": "compact"})
         with pytest.raises(OldBrokerError):
             await Topics(namespace).enable_compaction([table := await Topics(namespace).get("table")])
         await upgrade.start(1, "old")  # the controller is new
-        await upgrade.check([1, 0])
+        await upgrade.check([LEVEL, 0])
         assert {await upgrade.send_large(partition) for partition in range(PARTITIONS)} == {Code.MESSAGE_TOO_LARGE}
 
         await upgrade.start(1, "new")
-        await upgrade.check([1, 1])
+        await upgrade.check([LEVEL, LEVEL])
         assert {await upgrade.send_large(partition) for partition in range(PARTITIONS)} == {Code.NONE}
         [topic] = (await upgrade.client.call(None, "Metadata", topics=[{"name": "new"}]))["topics"]
         assert len(topic["partitions"][0]["replica_nodes"]) == 3
@@ -132,5 +133,5 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
         stack.push_async_callback(late.kill)
         await late.start()
         assert (await late.exit_code(), "needs-a-release-after-0.2.0" in late.output()) == (1, True)
-        await upgrade.check([1, 1])
+        await upgrade.check([LEVEL, LEVEL])
     assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]
