@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from bookkeeper.simulation.__main__ import replay_command
 from bookkeeper.simulation.faults.lasting import LASTING
 from bookkeeper.simulation.faults.plan import KINDS
 from bookkeeper.simulation.runner import Summary, run_seed
@@ -21,7 +22,7 @@ def configuration_of(seed):
 
 def passes(seed):
     report = run_seed(seed, COMBINED)
-    assert report.violation is None, f"replay: make simulate-combined SEED={seed}"
+    assert report.violation is None, f"replay: {replay_command(COMBINED)}{seed}"
     assert report.description == str(configuration_of(seed))
     return report
 

@@ -6,15 +6,36 @@ import random
 import pytest
 
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.simulation.__main__ import _parser, options_of, replay_command
 from bookkeeper.simulation.faults.lasting import LASTING
+from bookkeeper.simulation.runner import run_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.production.configuration import PROCEDURES, draw_deployment, draw_incidents
 from bookkeeper.simulation.workloads.production.timeline import Timeline
-from bookkeeper.simulation.workloads.production.workload import ProductionWorkload
+from bookkeeper.simulation.workloads.production.workload import ProductionWorkload, is_production
 from bookkeeper.simulation.workloads.simulation import Simulation
+from tests.support.scale import scaled
 
 PRODUCTION = Options("combined", production=True)
 WEEK = 7 * 86400
+
+
+@pytest.mark.parametrize("seed", range(scaled(6, 100)))
+def test_the_cluster_heals(seed):
+    """LV-10, LV-11."""
+    assert run_seed(seed, PRODUCTION).violation is None, f"replay: {replay_command(PRODUCTION)}{seed}"
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [("", [False, True]), ("--production", [True, True]), ("--no-production", [False] * 2), ("--losing", [False] * 2)],
+)
+def test_half_of_the_combined_seeds_are_production_runs(flags, expected):
+    options = options_of(_parser().parse_args(["--workload", "combined", *flags.split()]))
+    for seed in 0, 1:
+        sim = Simulation(seed, options)
+        sim.world.close()
+        assert is_production(sim) == expected[seed]
 
 
 def test_every_lasting_fault_and_procedure_is_drawn():

@@ -13,6 +13,7 @@ import argparse
 import os
 import shlex
 import sys
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
@@ -34,7 +35,7 @@ SWITCHES = {
     "replacing": "bookies are formatted or rolled back",
     "failing_disks": "disks fail for good, beside autorecovery and rebalancing",
     "compacting": "with --workload combined: compact keyed streams or a topic in every run",
-    "production": "with --workload combined: default settings, well-filled disks, lasting faults and an operator",
+    "production": "with --workload combined: default settings, well-filled disks and an operator; else in odd seeds",
     "stale_reads": "ledger metadata is read from lagging replicas",
 }
 """The help text of each on/off command-line flag, keyed by the `Options` field that the flag sets."""
@@ -52,8 +53,9 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def options_of(arguments: argparse.Namespace) -> Options:
-    """Convert command-line flags to simulation options."""
-    return Options(
+    """Convert command-line flags to simulation options. Odd combined seeds are production runs, unless a flag shapes
+    the run in a way that these do not support."""
+    options = Options(
         workload=arguments.workload,
         seconds=arguments.seconds,
         faults=tuple(arguments.fault) or None,
@@ -64,6 +66,9 @@ def options_of(arguments: argparse.Namespace) -> Options:
         programs=CANCELLING if arguments.cancellations or arguments.impatient else None,
         **{name: getattr(arguments, name) for name in SWITCHES},
     )
+    mixed = Options("combined", fault_count=options.fault_count, skip=options.skip, engine=options.engine)
+    is_mixed = options == replace(mixed, production=None)
+    return options if is_mixed else replace(options, production=bool(options.production))
 
 
 def replay_command(options: Options) -> str:
@@ -77,6 +82,7 @@ def replay_command(options: Options) -> str:
         *([f"--{'' if options.calm else 'no-'}calm"] if options.calm is not None else []),
         *(["--engine", options.engine] if options.engine else []),
         *("--" + name.replace("_", "-") for name in SWITCHES if getattr(options, name)),
+        *(["--no-production"] if options.workload == "combined" and options.production is False else []),
         *(["--impatient"] if options.programs is not None else []),
     ]
     return f"python -m bookkeeper.simulation {shlex.join(words)} --seed " if words else "make simulate SEED="
@@ -116,6 +122,7 @@ def _parser() -> argparse.ArgumentParser:
         parser.add_argument(
             "--" + name.replace("_", "-"), action=argparse.BooleanOptionalAction, default=False, help=text
         )
+    parser.set_defaults(production=None)
     parser.add_argument(
         "--calm",
         action=argparse.BooleanOptionalAction,

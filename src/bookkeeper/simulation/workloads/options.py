@@ -54,6 +54,7 @@ class Options:
     compacting: bool = False
     """Whether every run of the combined workload has compacted streams or a compacted topic."""
     production: bool | None = False
-    """Whether the combined workload simulates default settings, well-filled disks and lasting faults over weeks."""
+    """Whether the combined workload simulates default settings, well-filled disks and lasting faults over weeks.
+    None chooses that for odd seeds."""
     stale_reads: bool = False
     """Whether ledger metadata is read from lagging metadata store replicas. Works with any other option."""

@@ -40,6 +40,7 @@ class Maintenance:
         self.terminal = commands.Terminal(sim)
         self.originals: dict[str, tuple[str, str]] = {}
         """For each bookie with an incomplete copy of a directory, the paths of the original and of the copy."""
+        self.former_ids: list[str] = []
 
     async def perform(self, planned: Fault) -> bool:
         """Carry out a planned procedure. Returns False if the bookie is in no state for it."""
@@ -130,6 +131,7 @@ class Maintenance:
     async def _rename(self, name: str) -> None:
         """Follow "Change a bookie's address" in docs/operations.md."""
         cluster, driver, old = self._cluster, self._driver, self._cluster.bookie_id(name)
+        self.former_ids.append(old)
         self.configure(name, bookiePort=cluster.config(name).bookiePort + 1)
         new, files, cookie = cluster.bookie_id(name), cluster.client_runtime(name).files, b""
         for path in (f"{current(root)}/{VERSION_FILE}" for root in cluster.directories(name)):

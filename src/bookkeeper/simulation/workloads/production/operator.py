@@ -45,6 +45,7 @@ class Operator:
         self._repair = repair_with(bk.context.runtime, ServerConfiguration.from_mapping({}), self._driver, bk)
         self._audit = Audit(sim)
         self._rounds = 0
+        self._gone: set[str] = set()
 
     async def follow(self, diagnosis: Diagnosis) -> None:
         """Take the steps that the warnings name. Space is bought only from the second report on."""
@@ -149,8 +150,9 @@ class Operator:
         self._sim.world.feature("shell recover")
 
     async def _accept_losses(self) -> None:
-        """Run `losses --all --apply`. Raises `Violation` if it gives up an entry that some disk still holds."""
-        ledgers = Unrecoverable(self._driver, self._bk, self._repair)
+        """Run `losses --all --apply`, with `--gone` for the former ids that it has asked about. Raises `Violation` if
+        it gives up an entry that some disk still holds."""
+        ledgers = Unrecoverable(self._driver, self._bk, self._repair, sorted(self._gone))
         for ledger_id in [each.ledger_id async for each in ledgers.find()]:
             ledger = self._sim.history.ledgers.get(ledger_id)
             if ledger is None or ledger.delete_started:
@@ -162,7 +164,9 @@ class Operator:
                 ledger.acked, ledger.read_up_to = min(ledger.acked, last), min(ledger.read_up_to, last)
             try:
                 with suppress(BookKeeperError):  # the command skips this ledger
-                    await ledgers.accept(ledger_id)
+                    if loss := await ledgers.accept(ledger_id):
+                        former = self._maintenance.former_ids
+                        self._gone.update(each for each in former if f"--gone {each}" in " ".join(loss.obstacles))
             finally:
                 self._check_given_up(ledger_id, copies)
 
