@@ -79,7 +79,7 @@ def test_java_is_told_what_is_not_supported(tool, servers, name):
         "x",
     )
     words = java.command("ProducerPerformance", *records, "--producer-props", f"bootstrap.servers={servers}")
-    assert "TransactionalIdAuthorization" in subprocess.run(words, capture_output=True, text=True, timeout=600).stderr
+    assert "does not support transactions" in subprocess.run(words, capture_output=True, text=True, timeout=600).stderr
     new_protocol = "--consumer-property", "group.protocol=consumer"
     words = java.command("consumer.ConsoleConsumer", "--bootstrap-server", servers, "--topic", name, *new_protocol)
     assert "Processed a total of 0" in subprocess.run(words, capture_output=True, text=True, timeout=600).stderr

@@ -137,7 +137,6 @@ def test_java_authenticates(secured, tmp_path, mechanism):
     ("settings", "problem"),
     [
         ({"listeners": "SSL://:1"}, "needs ssl.keystore.location"),
-        ({"listeners": "SASL_PLAINTEXT://:1"}, "needs sasl.users.file"),
         (
             {"listeners": "SASL_PLAINTEXT://:1", "sasl.users.file": "x", "sasl.enabled.mechanisms": "PLAIN"},
             "without TLS",

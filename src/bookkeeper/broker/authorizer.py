@@ -153,6 +153,8 @@ class Authorizer:
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif await self.store.read():
             log.warning("this broker does not enforce the namespace's ACLs: set authorizer.class.name")
+        elif self.super_users:
+            log.warning("super.users restricts only changes of credentials, because authorizer.class.name is not set")
 
     async def follow(self) -> None:
         """Apply each change of the stored ACLs, until cancelled."""
@@ -215,6 +217,16 @@ class Access:
         """Raise `KafkaError` unless the client may get a producer id."""
         if not self._authorizer.index.may_write_some_topic(self._client):
             self.check(Operation.IDEMPOTENT_WRITE, CLUSTER)
+
+    def check_user_administration(self) -> None:
+        """Raise `KafkaError` unless the client may change credentials. Without ACLs, only super users may."""
+        if not (self._authorizer.enabled or self.principal in self._authorizer.super_users):
+            self._authorizer.deny(self._client, Operation.ALTER, CLUSTER, CLUSTER_NAME)
+            message = (
+                f"without ACLs, only super.users may change credentials: add {self.principal}, or use `bookkeeper user`"
+            )
+            raise KafkaError(Code.CLUSTER_AUTHORIZATION_FAILED, message)
+        self.check(Operation.ALTER, CLUSTER)
 
     def authorized_operations(self, kind: ResourceType, name: str = CLUSTER_NAME) -> int:
         """Return the bit mask of allowed operations for a response, or 0 if the resource may not be described."""

@@ -144,8 +144,6 @@ class BrokerConfiguration(BaseModel):
         for listener in bound:
             if listener.tls and not self.ssl_keystore_location:
                 raise ConfigurationError(f"listener {listener.name} needs ssl.keystore.location")
-            if listener.sasl and not self.sasl_users_file:
-                raise ConfigurationError(f"listener {listener.name} needs sasl.users.file")
             if listener.sasl and not self.mechanisms(listener):
                 raise ConfigurationError(f"listener {listener.name} cannot offer PLAIN without TLS: use SASL_SSL")
         if self.sasl_users_file and not any(listener.sasl for listener in bound):
@@ -156,6 +154,8 @@ class BrokerConfiguration(BaseModel):
     def _check_authorizer(self) -> None:
         if self.authorizer_class_name is None:
             dependent = {"super_users", "allow_everyone_if_no_acl_found", "ssl_principal_mapping_rules"}
+            if any(listener.sasl for listener in self.bound()):
+                dependent.remove("super_users")  # they may change credentials
             if given := dependent & self.model_fields_set:
                 key = min(given).replace("_", ".")
                 raise ConfigurationError(f"{key} is set, but ACLs are off: set authorizer.class.name={AUTHORIZERS[0]}")

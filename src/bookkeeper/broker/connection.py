@@ -162,8 +162,8 @@ class Connection(asyncio.Protocol):
 
     def _certificate_user(self, transport: asyncio.BaseTransport) -> str:
         """Return the user name for ACL checks on a listener without SASL. It comes from the client's TLS certificate,
-        and is ANONYMOUS if there is no certificate or ACLs are disabled. Raises `ValueError`."""
-        if self._listener.tls and self._service.authorizer.enabled:
+        and is ANONYMOUS without one, or if there are neither ACLs nor super users. Raises `ValueError`."""
+        if self._listener.tls and (self._service.authorizer.enabled or self._service.authorizer.super_users):
             certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if certificate is not None:
                 return self._service.mapping_rules.user(subject_name(certificate))

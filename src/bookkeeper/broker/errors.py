@@ -70,6 +70,9 @@ class Code(IntEnum):
     NO_REASSIGNMENT_IN_PROGRESS = 85
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
+    RESOURCE_NOT_FOUND = 91
+    DUPLICATE_RESOURCE = 92
+    UNACCEPTABLE_CREDENTIAL = 93
     UNKNOWN_TOPIC_ID = 100
     MISMATCHED_ENDPOINT_TYPE = 114
 
@@ -109,8 +112,6 @@ def kafka_error(error: BaseException, default: Code) -> KafkaError:
     return KafkaError(_CODES.get(type(error), default), str(error))
 
 
-def transactions_refused() -> KafkaError:
+def transactions_refused(code: Code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED) -> KafkaError:
     """Return the error that rejects Kafka transactions, with a code that makes clients fail instead of retrying."""
-    return KafkaError(
-        Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "this broker does not support transactions: unset transactional.id"
-    )
+    return KafkaError(code, "this broker does not support transactions: unset transactional.id")

@@ -83,9 +83,15 @@ class GroupApis:
 
     async def _find(self, request: Request[wire.FindCoordinatorRequest], key: str) -> Message:
         cluster, failed = self._cluster, {"key": key, "node_id": -1, "port": -1}
+        if request.body["key_type"] == _TRANSACTION_KEY:
+            # Java's client shows the message only with an unexpected code. librdkafka, which sends older versions,
+            # retries every code but that of a failed authorization.
+            batched = request.version >= _FIRST_VERSION_WITH_BATCHED_FIND
+            return failed | (transactions_refused(Code.INVALID_REQUEST) if batched else transactions_refused()).fields()
         if request.body["key_type"] != _GROUP_KEY:
-            other = KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups")
-            return failed | (transactions_refused() if request.body["key_type"] == _TRANSACTION_KEY else other).fields()
+            return (
+                failed | KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups").fields()
+            )
         if denial := request.access.denial(Operation.DESCRIBE, GROUP, key):
             return failed | denial.fields()
         reachable_brokers(cluster, request.listener)

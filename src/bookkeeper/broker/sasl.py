@@ -1,60 +1,101 @@
 """The server side of SASL: PLAIN (RFC 4616) and SCRAM (RFC 5802), as Kafka's clients use them.
 
-As in Kafka, names and passwords are not normalised. An unknown user costs the same work and gets the same responses as
-a wrong password.
+As in Kafka, names and passwords are not normalised. An unknown user gets the same error as a wrong password. A name in
+the users file takes precedence over stored credentials.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
 import logging
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
+from contextlib import aclosing
 
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, StreamMetadataError
 from ..runtime import Runtime
 from ..security.secret_files import read_text
 from ..security.tls import file_version
+from ..streams.namespace import Namespace
+from ..streams.topics.credentials import HASHES, MIN_ITERATIONS, ByUser, Credential, Credentials
 from .errors import Code, KafkaError
 
 log = logging.getLogger(__name__)
 
-ITERATIONS = 4096
-
 _CLIENT_FIRST = re.compile(rb"([ny],(?:a=([^,]*))?,)(n=([^,]+),r=([^,]+)(?:,.*)?)", re.DOTALL)
-_CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,[^p][^,]*)*),p=([A-Za-z0-9+/=]+)")
+_CLIENT_FINAL = re.compile(
+    rb"(c=([^,]*),r=([^,]*)(?:,[^p][^,]*)*),p=((?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}(?:==|[A-Za-z0-9+/]=))"
+)
+
+
+class StoredUsers:
+    """A broker's copy of the credentials in the metadata store."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.store = Credentials(namespace)
+        self.credentials: ByUser = {}
+        """Empty while the record is not loaded or cannot be decoded."""
+        self._tree = namespace.context.tree
+        self._refreshing = asyncio.Lock()
+
+    async def follow(self) -> None:
+        """Apply each change of the stored credentials, until cancelled."""
+        async with aclosing(self._tree.watch(self.store.path)) as changes:
+            async for _ in changes:
+                await self.refresh()
+
+    async def refresh(self) -> ByUser:
+        """Reload and return the credentials. Reads take turns, so that an older result never replaces a newer one."""
+        async with self._refreshing:
+            try:
+                self.credentials = await self.store.read()
+            except StreamMetadataError:
+                self.credentials = {}
+                raise
+            return self.credentials
 
 
 class Users:
-    """The file `sasl.users.file`, with one `NAME=PASSWORD` per line. It is read again when it changes."""
+    """The stored users, and the file `sasl.users.file`. That has one `NAME=PASSWORD` per line, and is read again when
+    it changes."""
 
-    def __init__(self, runtime: Runtime, path: str) -> None:
+    def __init__(self, runtime: Runtime, path: str | None, stored: StoredUsers | None = None) -> None:
         """Read the users file. Raises `ConfigurationError`."""
         self._path = path
-        self._version = file_version(path)
-        self._passwords = self._read()
+        self._stored = stored
+        self._version = file_version(path) if path else None
+        self._passwords = _read_passwords(path) if path else {}
         self.secret = runtime.uuid().encode()
-        """The random key from which SCRAM salts are derived."""
+        """The random key from which the SCRAM salts of users without stored credentials are derived."""
 
     def password(self, name: bytes) -> bytes | None:
-        if (version := file_version(self._path)) != self._version:
+        """Return a user's password in the file."""
+        if self._path and (version := file_version(self._path)) != self._version:
             self._version = version
             try:
-                self._passwords = self._read()
+                self._passwords = _read_passwords(self._path)
             except ConfigurationError as error:
                 log.warning("keeping the previous SASL users: %s", error)
         return self._passwords.get(name)
 
-    def _read(self) -> dict[bytes, bytes]:
-        passwords = {}
-        for number, line in enumerate(read_text(self._path, "SASL users file").split("\n"), 1):
-            name, _, password = (part.strip(" \t\r").encode() for part in line.partition("="))
-            if line.strip() and not name.startswith(b"#"):
-                if not name or not password or name in passwords:
-                    raise ConfigurationError(f"{self._path}, line {number}: expected NAME=PASSWORD with a new name")
-                passwords[name] = password
-        return passwords
+    def credential(self, name: bytes, mechanism: str) -> Credential | None:
+        """Return a user's stored credential, unless the file has that user."""
+        if self._stored is None or self.password(name) is not None:
+            return None
+        return self._stored.credentials.get((name.decode(errors="surrogateescape"), mechanism))
+
+
+def _read_passwords(path: str) -> dict[bytes, bytes]:
+    passwords = {}
+    for number, line in enumerate(read_text(path, "SASL users file").split("\n"), 1):
+        name, _, password = (part.strip(" \t\r").encode() for part in line.partition("="))
+        if line.strip() and not name.startswith(b"#"):
+            if not name or not password or name in passwords:
+                raise ConfigurationError(f"{path}, line {number}: expected NAME=PASSWORD with a new name")
+            passwords[name] = password
+    return passwords
 
 
 class Authentication:
@@ -64,7 +105,6 @@ class Authentication:
         self.user: str | None = None
         self._mechanism = mechanism
         self._users = users
-        self._hash = "sha512" if mechanism.endswith("512") else "sha256"
         self._nonce = nonce.encode()
         self._name = self._header = self._transcript = b""
 
@@ -79,6 +119,11 @@ class Authentication:
         if len(parts) != 3 or parts[0] not in (b"", parts[1]):
             raise self._failure("the message is malformed, or asks to act as another user")
         self._name, password = parts[1], self._users.password(parts[1])
+        for mechanism in HASHES:
+            if stored := self._users.credential(self._name, mechanism):
+                given = Credential.from_password(mechanism, parts[2], stored.salt, stored.iterations)
+                self._finish(hmac.compare_digest(given.stored_key, stored.stored_key))
+                return b""
         digests = (hashlib.sha256(each).digest() for each in (parts[2], password or b""))
         self._finish(hmac.compare_digest(*digests) and password is not None)
         return b""
@@ -89,7 +134,9 @@ class Authentication:
             raise self._failure("the message is malformed, or asks to act as another user")
         self._header, self._nonce = match[1], match[5] + self._nonce
         self._name = match[4].replace(b"=2C", b",").replace(b"=3D", b"=")
-        response = b"r=%s,s=%s,i=%d" % (self._nonce, b64encode(self._salt()), ITERATIONS)
+        stored = self._users.credential(self._name, self._mechanism)
+        salt, iterations = (stored.salt, stored.iterations) if stored else (self._salt(), MIN_ITERATIONS)
+        response = b"r=%s,s=%s,i=%d" % (self._nonce, b64encode(salt), iterations)
         self._transcript = b"%s,%s," % (match[3], response)
         return response
 
@@ -98,13 +145,14 @@ class Authentication:
         # librdkafka before 2.6.1 repeats its own nonce in front of the combined one.
         if match is None or match[2] != b64encode(self._header) or not match[3].endswith(self._nonce):
             raise self._failure("the message is malformed")
-        password, transcript = self._users.password(self._name), self._transcript + match[1]
-        salted = hashlib.pbkdf2_hmac(self._hash, password or b"", self._salt(), ITERATIONS)
-        client_key = hmac.digest(salted, b"Client Key", self._hash)
-        signature = hmac.digest(hashlib.new(self._hash, client_key).digest(), transcript, self._hash)
-        proof = bytes(a ^ b for a, b in zip(client_key, signature, strict=True))
-        self._finish(hmac.compare_digest(b64encode(proof), match[4]) and password is not None)
-        return b"v=" + b64encode(hmac.digest(hmac.digest(salted, b"Server Key", self._hash), transcript, self._hash))
+        password, stored = self._users.password(self._name), self._users.credential(self._name, self._mechanism)
+        credential = stored or Credential.from_password(self._mechanism, password or b"", self._salt(), MIN_ITERATIONS)
+        function, transcript, proof = HASHES[self._mechanism], self._transcript + match[1], b64decode(match[4])
+        signature = hmac.digest(credential.stored_key, transcript, function)
+        client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=False))
+        matches = hmac.compare_digest(hashlib.new(function, client_key).digest(), credential.stored_key)
+        self._finish(matches and len(proof) == len(signature) and (stored or password) is not None)
+        return b"v=" + b64encode(hmac.digest(credential.server_key, transcript, function))
 
     def _salt(self) -> bytes:
         return hmac.digest(self._users.secret, self._name, "sha256")

@@ -32,8 +32,9 @@ from .partition import Partitions, Shared
 from .principals import ANONYMOUS, MappingRules
 from .produce import ProducerApis
 from .retention import Retention
-from .sasl import Users
+from .sasl import StoredUsers, Users
 from .stats import Traffic
+from .user_apis import UserApis
 
 log = logging.getLogger(__name__)
 
@@ -71,12 +72,13 @@ class Broker:
         self.traffic = Traffic()
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
         consumers = ConsumerApis(shared, self.partitions, sending, self.traffic)
+        self._stored_users = StoredUsers(namespace)
+        access = AclApis(self.authorizer), UserApis(self._stored_users)
+        uses_sasl = any(listener.sasl for listener in config.bound())
         self.service = Service(
             runtime,
             config,
-            _handlers(
-                producers, consumers, AdminApis(shared), GroupApis(shared, self.coordinators), AclApis(self.authorizer)
-            ),
+            _handlers(producers, consumers, AdminApis(shared), GroupApis(shared, self.coordinators), *access),
             producers.produce,
             Pool(config.queued_max_request_bytes),
             producing,
@@ -86,7 +88,7 @@ class Broker:
             self.authorizer,
             MappingRules(config.ssl_principal_mapping_rules),
             TlsContext(config.tls_options(), server=True) if config.ssl_keystore_location else None,
-            Users(runtime, config.sasl_users_file) if config.sasl_users_file else None,
+            Users(runtime, config.sasl_users_file, self._stored_users) if uses_sasl else None,
         )
         self.endpoints: dict[str, Endpoint] = {}
         """The advertised address of each listener, once the broker has started."""
@@ -110,6 +112,8 @@ class Broker:
         """Listen and join the cluster. Raises `ConfigurationError` and the errors of the metadata store."""
         try:
             await self.authorizer.start()
+            if self.service.users and not (await self._stored_users.refresh() or self.config.sasl_users_file):
+                log.warning("there are no SASL users, so no client can log in: see `bookkeeper user set`")
             for listener in self.config.bound():
                 await self._listen(listener)
             await self.cluster.start(self.endpoints, self.authorizer.enabled)
@@ -118,6 +122,8 @@ class Broker:
             raise
         if self.authorizer.enabled:
             self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
+        if self.service.users:
+            self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
         self.partitions.start()
         self._retention.start()
         self.cleaner.start()

@@ -71,6 +71,7 @@ COMMANDS = {
     "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
     "group": CommandInfo("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
     "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
+    "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
     "metadata": CommandInfo("metadata", "app", "Back up and restore the metadata store."),
     "bookies": CommandInfo("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
     "bench": CommandInfo("bench", "app", "Measure appends, reads and tailing."),

@@ -54,7 +54,9 @@ class AclGenerator(Generator):
         while (step := super().step(api)).script in ("produce_and_close", "expire", "wait_for_record"):
             pass
         flags = {f"include_{kind}authorized_operations": self.random() < 0.8 for kind in ("", "topic_", "cluster_")}
-        as_super_user = api.startswith("Sasl") or self.random() < (0.6 if api.endswith("Acls") else 0.15)
+        as_super_user = api.startswith("Sasl") or self.random() < (
+            0.6 if api.endswith(("Acls", "Credentials")) else 0.15
+        )
         return step._replace(
             body=step.body | flags | {"user": None if as_super_user else self.choice([*self.principals])}
         )
@@ -89,6 +91,15 @@ class AclGenerator(Generator):
 
     def delete_acls(self):
         return self.change(filters=[self.describe_acls() for _ in range(self.mostly(1, 2))])
+
+    def credential(self):
+        credential = {"name": self.mostly(self.choice(["@a", "@b"]), ""), "mechanism": self.mostly(1, 2, 2, 0, 3)}
+        iterations = self.mostly(self.choice([4096, 16_384]), 4095, 16_385)
+        return credential | {"iterations": iterations, "salt": b"salt", "salted_password": bytes(32)}
+
+    def alter_user_scram_credentials(self):
+        deletions, upsertions = ([self.credential() for _ in range(self.randint(0, most))] for most in (1, 2))
+        return self.change(deletions=deletions, upsertions=upsertions)
 
     def metadata(self):
         by_id = [{"topics": [{"name": None, "topic_id": f"${self.topic()}"}]}] * 4 * (self.version >= 12)
@@ -131,7 +142,9 @@ class AclSession(Session):
         return await super().rejoin(name)
 
     async def stored(self, step):
-        return await super().stored(step) | {"acls": await self.request(Step("DescribeAcls", 3, ALL_ACLS))}
+        users = await self.call("DescribeUserScramCredentials", 0, users=[{"name": "@a"}, {"name": "@b"}])
+        acls = await self.request(Step("DescribeAcls", 3, ALL_ACLS))
+        return await super().stored(step) | {"acls": acls, "users": users}
 
     async def close(self):
         await self.call("DeleteAcls", 3, filters=[ALL_ACLS])
@@ -158,12 +171,22 @@ class AclComparison(Comparison):
             for at, address in enumerate(self.addresses)
         ]
 
+    async def prepare(self):
+        """Give each mechanism a permanent user. Kafka can lose a user added while the last one is deleted."""
+        await super().prepare()
+        keys = {"iterations": 4096, "salt": b"salt", "salted_password": bytes(32)}
+        upsertions = [{"name": f"permanent{code}", "mechanism": code} | keys for code in (1, 2)]
+        for session in self.sessions():
+            await session.call("AlterUserScramCredentials", 0, upsertions=upsertions)
+            await session.close()
+
     def generate(self, seed):
         generator = AclGenerator(seed, self.versions, self.principals, self.ranges)
         acls = Step(
             "CreateAcls", 3, {"creations": [generator.acl() for _ in range(generator.randint(3, 40))]}, "change"
         )
         frequent = ["Produce", "Fetch", "OffsetCommit", "Metadata", "CreateAcls", "JoinGroup", "InitProducerId"]
+        frequent += ["AlterUserScramCredentials"] * 2
         apis = generator.choices([*self.versions, *frequent], k=50)
         return [*generate(seed, self.versions, 0), acls, *map(generator.step, apis)]
 

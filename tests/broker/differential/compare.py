@@ -37,6 +37,7 @@ ARBITRARY = {
     "error_message", "throttle_time_ms", "port", "cluster_id", "topic_id", "producer_id", "documentation", "log_dir",
 }  # fmt: skip
 IDENTIFIERS = "name", "topic", "partition_index", "partition", "index", "group_id", "member_id", "api_key", "key"
+IDENTIFIERS += "user", "mechanism"
 
 
 class Difference(NamedTuple):

@@ -263,3 +263,9 @@ class Generator(random.Random):
         return acl | {"creations": [acl], "filters": [acl]}
 
     create_acls = delete_acls = describe_acls
+
+    def describe_user_scram_credentials(self):
+        return {"users": [{"name": self.choice(["@a", "@b"])} for _ in range(self.randint(1, 2))]}
+
+    def alter_user_scram_credentials(self):
+        return {}  # without ACLs, only Kafka lets every client change credentials

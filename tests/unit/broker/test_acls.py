@@ -33,6 +33,8 @@ NEEDS = {
     **{api: ["alter_configs topic"] for api in ("AlterConfigs", "IncrementalAlterConfigs")},
     **{api: ["alter cluster"] for api in ("AlterPartitionReassignments", "CreateAcls", "DeleteAcls")},
     **{api: ["describe cluster"] for api in ("ListPartitionReassignments", "DescribeLogDirs", "DescribeAcls")},
+    "AlterUserScramCredentials": ["alter cluster"],
+    "DescribeUserScramCredentials": ["describe cluster"],
     **{api: ["read group"] for api in ("JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup")},
     **{api: ["describe group"] for api in ("FindCoordinator", "DescribeGroups", "ListGroups")},
     "OffsetCommit": ["read group", "read topic"],
@@ -84,6 +86,7 @@ def request_body(api, topic_id):
         "groups": [{"group_id": "g", "topics": [topic]}] if api == "OffsetFetch" else ["g"],
         "resources": [{"resource_type": 2, "resource_name": "t", "configs": [{"name": "flush.ms", "value": "7"}]}],
         "creations": [creation(acl("write topic", principal="User:other"))], "filters": [acls],
+        "deletions": [{"name": "other", "mechanism": 1}], "users": [{"name": "other"}],
     }  # fmt: skip
 
 

@@ -181,7 +181,7 @@ def test_a_damaged_entry_is_refused_or_served_as_valid_records():
 
 
 def test_no_damaged_sasl_token_authenticates(tmp_path, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.sasl.ITERATIONS", 1)
+    monkeypatch.setattr("bookkeeper.broker.sasl.MIN_ITERATIONS", 1)
     (tmp_path / "users").write_text("alice=secret\n")
     rng, users = random.Random(1), Users(RealRuntime(), str(tmp_path / "users"))
     exchanges = {"PLAIN": [b"\0alice\0wrong"], "SCRAM-SHA-256": [b"n,,n=alice,r=a", b"c=biws,r=anonce,p=AAAA"]}
