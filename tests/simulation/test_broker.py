@@ -48,12 +48,11 @@ async def tear_batches(self, send=SegmentWriter.send):
         for name in self.brokers.names:
             self.brokers.kill(name, power_off=True)
     self.counts["torn batches"] += len(torn)
-    await self.brokers.start()
 
 
 @pytest.mark.long
 def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch):
-    monkeypatch.setattr(BrokerWorkload, "inject_fault", tear_batches)
+    monkeypatch.setattr(BrokerWorkload, "disturb", tear_batches)
     assert sum(check_seed(seed, OPTIONS).counts["torn batches"] for seed in range(5))
     monkeypatch.setattr(producers.ProducerTable, "add", all_stored)
     with pytest.raises(AssertionError, match=r"is not there|in place of"):

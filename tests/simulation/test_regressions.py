@@ -10,8 +10,9 @@ import asyncio
 import pytest
 
 from bookkeeper.simulation.checkers.wire import BookiePromises
+from bookkeeper.simulation.workloads.preset import Preset
 from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.workloads.streams.base import PATH, CrashableLedgers, CrashingClients, namespace_of
+from bookkeeper.simulation.workloads.streams.base import PATH, CrashableLedgers, namespace_of
 from bookkeeper.streams.errors import StagingLostError
 from bookkeeper.streams.ledgers import StreamLedgers
 
@@ -103,7 +104,7 @@ def test_the_checker_lets_a_restarted_bookie_forget_only_fences_of_deleted_ledge
 
 def test_a_simulated_client_retries_until_the_store_is_reachable():
     sim = Simulation(1)
-    clients = CrashingClients(sim)
+    clients = Preset(sim)
 
     async def scenario():
         sim.cut("m", "store")

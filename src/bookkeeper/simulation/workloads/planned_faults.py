@@ -50,7 +50,7 @@ class PlannedFaults:
         plan = draw_plan(
             self._world.rng_for("plan"), self._cluster.names, clients or ["nobody"], seconds, kinds, count, triggers
         )
-        self._sim.report.plan = plan
+        self._sim.report.plan = list(plan)  # `Simulation.allow_fault` appends to it
         await self.nemesis.execute(plan, self._sim.options.skip)
         await asyncio.sleep(max(0.0, end - self._world.loop.time()))
 

@@ -18,25 +18,21 @@ from itertools import count
 
 from ....broker.errors import Code
 from ....broker.messages import Message
+from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....streams.namespace import Namespace
 from ....streams.topics import Topics
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
-from ...world.cluster import STORE
-from ..simulation import Simulation
-from ..streams.base import namespace_on
+from ..preset import Preset
+from ..simulation import Died, Simulation
+from ..streams.base import namespace_of, namespace_on
 from .brokers import SimulatedBrokers
 from .client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch, produce_request, produce_result
 
 TOPIC, GROUP, PARTITIONS = "t", "g", 2
 CLIENTS = "clients"
 REQUEST_SECONDS = 2.5
-
-FAULTS = (
-    "kill broker", "power off broker", "stop broker", "pause broker", "expire session", "cut broker off from store",
-    "cut broker off from bookies", "cut clients off", "power off bookie",
-)  # fmt: skip
 
 REJOIN = {Code.REBALANCE_IN_PROGRESS, Code.ILLEGAL_GENERATION, Code.UNKNOWN_MEMBER_ID}
 
@@ -70,14 +66,20 @@ async def join_group(client: KafkaClient, member_id: str) -> tuple[str, int, byt
     return joined["member_id"], joined["generation_id"], checked(synced, RETRIABLE | REJOIN)["assignment"]
 
 
-class BrokerWorkload:
+class BrokerWorkload(Preset):
     """One seed of the `broker` workload."""
 
+    seconds = 8.0
+    kinds = (
+        "kill client", "power off client", "pause client", "expire session", "cut off from store", "cut off client",
+        "cut off client", "power off bookie",
+    )  # fmt: skip
+    """The clients that these faults hit are the brokers."""
+    fault_count = 5
+
     def __init__(self, sim: Simulation) -> None:
-        sim.create_cluster(4, {"flushInterval": 60_000}, checked=False)
-        self.sim, self.rng, self.counts = sim, sim.world.rng_for("broker"), sim.report.counts
+        super().__init__(sim)
         sim.world.options = replace(sim.world.options, buggify=self.rng.choice([0.0, 1.0, 4.0]))
-        sim.on_log = self._on_log
         self.brokers = SimulatedBrokers(sim, 3, {"tail.cache.bytes": self.rng.choice([0, 2000, 1 << 20])})
         self.acknowledged: dict[bytes, tuple[int, int]] = {}
         """Maps each acknowledged record's value to its (partition, offset). The offset is -1 if the broker reported
@@ -85,10 +87,10 @@ class BrokerWorkload:
         self.fetched: dict[tuple[int, int], bytes | None] = {}
         self.committed = [0] * PARTITIONS
         self.producing = True
-        self.sent = asyncio.Event()
-        """Set when a producer has just sent a batch, so that a fault can be injected while the batch is in flight."""
+        self.logs: list[list[bytes | None]] = []
 
     def _on_log(self, record: logging.LogRecord) -> None:
+        super()._on_log(record)
         if record.levelno >= logging.ERROR and record.name.startswith(("bookkeeper.broker", "bookkeeper.runtime")):
             self.sim.fail(Violation(f"a broker logged {record.getMessage()}: {record.exc_info}"))
 
@@ -117,7 +119,7 @@ class BrokerWorkload:
     async def _send(self, client: KafkaClient, partition: int, batches: deque[tuple[bytes, list[bytes]]]) -> None:
         connection = await client.connect(await client.leader(TOPIC, partition))
         responses = [connection.send("Produce", **produce_request(TOPIC, partition, batch)) for batch, _ in batches]
-        self.sent.set()
+        self.busy()
         for response in responses:
             result = checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))
             offset = result["base_offset"]
@@ -187,69 +189,64 @@ class BrokerWorkload:
 
     # --- faults ---
 
-    async def inject_fault(self) -> None:
-        sim, rng, kind = self.sim, self.rng, self.rng.choice(FAULTS)
-        name, seconds = rng.choice(self.brokers.names), rng.uniform(0.5, 6)
-        bookie, delay = rng.choice(sim.cluster.names), rng.uniform(0, 0.005)
-        self.sent.clear()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self.sent.wait(), 2)
-        await asyncio.sleep(delay)
-        if not sim.allow_fault(kind, bookie if kind == "power off bookie" else name):
+    async def supervise(self, name: str) -> None:
+        """Restart a broker whenever it dies."""
+        while True:
+            await self.cluster.machine(name).death()
+            self.brokers.kill(name)
+            await asyncio.sleep(self.rng.uniform(0.5, 6))
+            await self.brokers.start(name)
+
+    async def disturb(self) -> None:
+        """Sometimes stop a broker cleanly, or cut it off from the Kafka clients."""
+        name, kind = self.rng.choice(self.brokers.names), self.rng.choice(("stop broker", "cut clients off", "", ""))
+        await asyncio.sleep(self.rng.uniform(0, 4))
+        if not kind or name not in self.brokers.running or not self.sim.allow_fault(kind, name):
             return
-        peers = {"from store": [STORE], "from bookies": sim.cluster.names, "clients off": [CLIENTS]}
-        cut = next((machines for ending, machines in peers.items() if kind.endswith(ending)), [])
-        for peer in cut:
-            sim.cut(name, peer)
         if kind == "stop broker":
-            await self.brokers.stop(name)
-        if kind in ("stop broker", "kill broker", "power off broker"):
-            self.brokers.kill(name, power_off=kind == "power off broker")
-        elif kind == "pause broker":
-            sim.cluster.machine(name).pause(seconds)
-        elif kind == "expire session":
-            sim.cluster.expire_session(name)
-        elif kind == "power off bookie":
-            sim.cluster.machine(bookie).power_off()
-        await asyncio.sleep(seconds)
-        for peer in cut:
-            sim.cut(name, peer, False)
-        while not sim.cluster.is_up(bookie):
-            await sim.cluster.start_bookie(bookie)
-        await self.brokers.start()
+            with suppress(Died):
+                await self.brokers.stop(name)
+            self.brokers.kill(name)
+        else:
+            self.sim.cut(name, CLIENTS)
+            await asyncio.sleep(self.rng.uniform(0.5, 6))
+            self.sim.cut(name, CLIENTS, False)
 
     # --- the run ---
 
-    async def run(self) -> None:
-        sim, rng = self.sim, self.rng
-        namespace = await namespace_on(sim, CLIENTS)
-        configs = {"segment.bytes": rng.choice(["1024", "1000000"])}
+    async def start_preset(self) -> list[str]:
+        sim, namespace = self.sim, await namespace_on(self.sim, CLIENTS)
+        configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
         await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
         await self.brokers.start()
-        writers = [sim.begin(CLIENTS, self.producer(number)) for number in range(3)]
-        writers.append(sim.begin(CLIENTS, self.native_writer(namespace)))
-        consumers = [sim.begin(CLIENTS, self.consumer()) for _ in range(2)]
-        for task in (*writers, *consumers):
-            task.add_done_callback(self._ended)
-        faults = sim.cluster.faults
-        faults.lost_response_chance = faults.lost_request_chance = rng.choice([0, 0, 0.02]) * (not sim.options.calm)
-        await asyncio.sleep(rng.uniform(0, 1))
-        for _ in range(0 if sim.options.calm else 2 if sim.options.fault_count is None else sim.options.fault_count):
-            await self.inject_fault()
-        faults.lost_response_chance = faults.lost_request_chance = 0.0
+        writers = [*map(self.producer, range(3)), self.native_writer(namespace)]
+        self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
+        self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
+        self.supervisors = [self.watch(asyncio.ensure_future(self.supervise(name))) for name in self.brokers.names]
+        if self.cluster_faults:
+            self.writers.append(self.watch(asyncio.ensure_future(self.disturb())))
+        self.lose_store_messages(self.rng.choice([0, 0, 0.02]))
+        return self.brokers.names
+
+    async def finish_preset(self) -> None:
+        sim = self.sim
+        await asyncio.sleep(self.rng.uniform(0, 1))
         self.producing = False
-        await sim.until(lambda: all(task.done() for task in writers), 90)
-        sim.world.options = replace(sim.world.options, buggify=0.0)  # all replicas could refuse a read of the check
-        logs = await sim.on(CLIENTS, self._final_logs(namespace))
-        self._check(logs)
-        await sim.until(lambda: self.committed == [len(log) for log in logs], 60)
-        for task in consumers:
+        await sim.until(lambda: all(task.done() for task in self.writers), 90)
+        await sim.until(lambda: len(self.brokers.running) == len(self.brokers.names))
+        self.logs = await sim.on(CLIENTS, self._final_logs(await namespace_on(sim, CLIENTS)))
+        self._check(self.logs)
+        await sim.until(lambda: self.committed == [len(log) for log in self.logs], 60)
+        for task in (*self.consumers, *self.supervisors):
             task.cancel()
         await self._stop_brokers()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.sim.fail(error)
+    async def check_preset(self, bk: BookKeeper) -> None:
+        namespace = namespace_of(self.sim, bk, path="/ns")
+        for partition, log in enumerate(self.logs):
+            async with namespace.open_reader(f"{TOPIC}/{partition}", tail=False) as reader:
+                if [record.value async for record in reader] != log:
+                    raise Violation(f"partition {partition} has changed since its brokers stopped")
 
     async def _final_logs(self, namespace: Namespace) -> list[list[bytes | None]]:
         """Return each partition's record values, read directly from the stream that stores it. Also fetches them

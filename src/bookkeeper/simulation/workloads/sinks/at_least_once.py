@@ -13,7 +13,6 @@ from ....errors import BookKeeperError
 from ....spark.writing.appending import TaskAppender
 from ....spark.writing.tasks import Batch, TaskResult
 from ....streams.namespace import Namespace
-from ..streams.base import PATH
 from .exactly_once import STREAMS, QueryEndedError, Records, SinkWorkload, rows
 
 BATCHES = 5
@@ -36,6 +35,7 @@ class AppendWorkload(SinkWorkload):
                 await asyncio.sleep(self.rng.choice((0.0, 0.05, 1.0)) * self.rng.random())
                 if not self.calm and self.rng.random() < 0.02:
                     raise QueryEndedError("the task fails")
+                self.busy()
                 await task.add([(stream, [payload])])
             return await task.finish(partition)
         except Exception:
@@ -56,21 +56,17 @@ class AppendWorkload(SinkWorkload):
                 del left[stream]
         return found
 
-    async def run(self) -> None:
-        sim = self.sim
-        main = await self.namespace("m")
-        await sim.on("m", main.context.tree.make(PATH))
-        self.executors = [main] * 3
-        executors = [asyncio.ensure_future(self.executor(slot)) for slot in range(3)]
-        async with self.failing_cluster():
-            for number in range(BATCHES):
-                batch = Batch("sink", number, self.new_run(), "q", counted=True)
-                while None in await self.run_tasks(batch, rows("q", number * ROWS, (number + 1) * ROWS)):
-                    continue  # the query failed, and is restarted
-        await self.wait_for_attempts()
-        for each in executors:
-            each.cancel()
-        await sim.on("m", self.check(main))
+    async def drive(self, namespace: Namespace) -> None:
+        for number in range(BATCHES):
+            batch = Batch("sink", number, self.new_run(), "q", counted=True)
+            while None in await self.run_tasks(batch, rows("q", number * ROWS, (number + 1) * ROWS)):
+                continue  # the query failed, and is restarted
+
+    async def start_preset(self) -> list[str]:
+        await self.start_executors()
+        executors = list(self.clients)
+        self.launch("p1", self.drive)
+        return executors
 
     async def check(self, namespace: Namespace) -> None:
         for stream in STREAMS:

@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from ....errors import BookKeeperError, NotOwnerError
 from ....metadata.tree import TransactionLimits
@@ -27,8 +28,9 @@ from ....spark.writing.tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 from ....streams.errors import EpochConflictError
 from ....streams.namespace import Namespace
 from ...checkers.sinks import SinkChecker
+from ..preset import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 from ..simulation import Died, Simulation
-from ..streams.base import MAX_CRASHES, PATH, SMALL_TRANSACTIONS, CrashingClients, machine_of
+from ..streams.base import PATH, machine_of
 from .checkpoint import Checkpoint, ConcurrentDriverError
 
 INPUT = 40
@@ -90,8 +92,11 @@ class Job:
     done: bool = False
 
 
-class SinkWorkload(CrashingClients):
+class SinkWorkload(Preset):
     """One run of the `sinks` workload."""
+
+    seconds = 20.0
+    fault_count = 36
 
     def __init__(self, sim: Simulation) -> None:
         super().__init__(sim)
@@ -109,7 +114,8 @@ class SinkWorkload(CrashingClients):
         self.reset = False
         self.finished: Checkpoint | None = None
         self.jobs: list[Job] = []
-        self.executors: list[Namespace] = []
+        self.executors: dict[str, tuple[Namespace, asyncio.Future[None]]] = {}
+        """The namespace on each executor's machine, and the future of that process's death."""
         self.attempts: list[asyncio.Task[TaskResult]] = []
 
     def tolerate(self, error: Exception) -> None:
@@ -131,6 +137,7 @@ class SinkWorkload(CrashingClients):
                     raise QueryEndedError("the task fails")
                 await writer.add([(stream, payloads)])
             await asyncio.sleep(self.rng.choice((0.0, 0.05, 4.0)) * self.rng.random())
+            self.busy()
             written = await writer.finish(partition)
             self.checker.attempted(written)
             return written
@@ -144,7 +151,7 @@ class SinkWorkload(CrashingClients):
     async def task(self, batch: Batch, partition: int, records: Records) -> TaskResult | None:
         """Try a simulated Spark write task several times. Returns the first successful result, or None if all fail."""
         for _ in range(ATTEMPTS):
-            while not any(map(self.is_up, self.executors)):  # noqa: ASYNC110
+            while not self.live_executors():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             running = [self.begin_attempt(batch, partition, records) for _ in range(self.rng.choice((1, 1, 2)))]
             while running:
@@ -160,7 +167,7 @@ class SinkWorkload(CrashingClients):
         return None
 
     def begin_attempt(self, batch: Batch, partition: int, records: Records) -> asyncio.Task[TaskResult]:
-        machine = self.rng.choice([each for each in self.executors if self.is_up(each)])
+        machine = self.rng.choice(self.live_executors())
         doing = self.sim.begin(machine_of(machine), self.attempt(machine, batch, partition, records))
         waiting = asyncio.ensure_future(self.sim.wait(doing))
         for each in (doing, waiting):
@@ -168,8 +175,8 @@ class SinkWorkload(CrashingClients):
         self.attempts.append(doing)
         return waiting
 
-    def is_up(self, executor: Namespace) -> bool:
-        return self.sim.cluster.is_up(machine_of(executor))
+    def live_executors(self) -> list[Namespace]:
+        return [namespace for namespace, death in self.executors.values() if not death.done()]
 
     async def run_tasks(self, batch: Batch, parts: Sequence[Records]) -> list[TaskResult | None]:
         """Run a Spark task for each partition, even an empty one. Returns each task's result, or None if it failed."""
@@ -313,46 +320,39 @@ class SinkWorkload(CrashingClients):
             except BookKeeperError:
                 assert self.cluster_faults, "collecting staged runs failed on a healthy cluster"
 
-    async def executor(self, slot: int) -> None:
-        """Run simulated Spark executor number `slot`, crashing and restarting it up to `MAX_CRASHES - 1` times."""
-        for crashes in range(MAX_CRASHES):
-            machine = f"x{slot}.{crashes}"
-            namespace = await self.namespace(machine, crashable=not self.calm and crashes < MAX_CRASHES - 1)
-            self.executors[slot : slot + 1] = [namespace]
-            if self.calm:
-                return
-            if crashes < MAX_CRASHES - 1:
-                self.sim.world.loop.call_later(self.rng.uniform(0.5, 10.0), self.crash, machine)
-            await self.sim.cluster.machine(machine).death()
+    async def executor(self, namespace: Namespace) -> None:
+        """Accept tasks until the machine dies."""
+        self.executors[machine_of(namespace)] = namespace, self.cluster.machine(machine_of(namespace)).death()
+        await asyncio.Event().wait()
 
     # --- the run and its checks ---
 
-    async def run(self) -> None:
-        sim = self.sim
-        main = await self.namespace("m")
-        await sim.on("m", main.context.tree.make(PATH))
-        self.executors = [main] * 3
-        executors = [asyncio.ensure_future(self.executor(slot)) for slot in range(3)]
-        collecting = sim.begin("s", self.collect_staged_runs(await self.namespace("s")))
-        drivers = ["p1", "p2"] if self.fate == "two drivers" else ["p1"]
-        work = [self.run_with_crashes(name, self.drive) for name in drivers]
-        work.append(self.run_with_crashes("pc", lambda namespace: self.run_jobs(namespace, counted=True)))
-        work.append(self.run_with_crashes("pu", lambda namespace: self.run_jobs(namespace, counted=False)))
-        async with self.failing_cluster():
-            await asyncio.gather(*work)
-        await self.wait_for_attempts()
-        collecting.cancel()
-        await asyncio.wait([collecting])
-        for each in executors:
-            each.cancel()
-        await sim.on("m", main.collect_staged(lost_after=-1, lock_timeout=None))
-        await sim.on("m", self.check(main))
+    async def start_executors(self) -> None:
+        await self.create_namespace("m")
+        for machine in ("x1", "x2", "x3"):
+            self.launch(machine, self.executor, crashes=MAX_CRASHES)
+        self.lose_store_messages(self.loss_chance)
 
-    async def wait_for_attempts(self) -> None:
-        """Wait for leftover speculative attempts of Spark tasks, which keep running after another attempt has won."""
-        for attempt in self.attempts:
+    async def start_preset(self) -> list[str]:
+        await self.start_executors()
+        self.launch("s", self.collect_staged_runs)
+        for machine in ("p1", "p2") if self.fate == "two drivers" else ("p1",):
+            self.launch(machine, self.drive, crashes=MAX_CRASHES)
+        self.launch("pc", partial(self.run_jobs, counted=True), crashes=MAX_CRASHES)
+        self.launch("pu", partial(self.run_jobs, counted=False), crashes=MAX_CRASHES)
+        return list(self.clients)
+
+    async def finish_preset(self) -> None:
+        self.lose_store_messages(self.loss_chance)  # few batches get as far as their commit during the planned faults
+        await self.join(*(name for name in self.clients if name.startswith("p")))
+        self.lose_store_messages(0.0)
+        self.cluster.faults.lose_responses_to.clear()
+        await self.faults.restore_bookies()
+        for attempt in self.attempts:  # a speculative attempt keeps running after another has won
             with suppress(Died, BookKeeperError, QueryEndedError):
                 await self.sim.wait(attempt)
+        self.stop(*self.clients)
+        await self.sim.on("m", (await self.namespace("m")).collect_staged(lost_after=-1, lock_timeout=None))
 
     async def check(self, namespace: Namespace) -> None:
         assert not self.checker.violations, self.checker.violations

@@ -13,9 +13,10 @@ client that runs `Namespace.maintain` are dead.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 
 from .... import (
@@ -34,8 +35,8 @@ from ....metadata.records.store import Record, Topic
 from ....streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ....streams.namespace import Namespace
 from ...world.cluster import STORE
-from ..simulation import Simulation
-from .base import namespace_on
+from ..preset import Preset
+from ..simulation import SHORT_TIMEOUTS, Simulation
 
 MAX_AGE = 4.0
 DAY_MS = 86_400_000
@@ -56,13 +57,21 @@ def segments_in(records: Iterable[Record]) -> dict[int, SegmentMetadata]:
     return {segment.number: segment for segment in map(decode_segment, (each.data for each in listed))}
 
 
-class DeliveryWorkload:
+class DeliveryWorkload(Preset):
     """One run of the `delivery` workload."""
 
+    bookies = 3
+    seconds = 16.0
+    kinds = ("kill client", "kill client", "kill client", "expire session", "cut off client")
+    fault_count = 8
+
     def __init__(self, sim: Simulation) -> None:
-        sim.create_cluster(3, {"flushInterval": 60_000})
-        self.sim = sim
-        self.rng = sim.world.rng_for("delivery")
+        super().__init__(sim)
+        self.client_settings = {
+            **SHORT_TIMEOUTS,
+            "metadataTimeoutSec": 2,
+            "explicitLacInterval": self.rng.choice([0, 300]),
+        }
         self.now = sim.world.loop.time
         self.numbers, self.terms = count(), count()
         self.surviving: dict[bytes, Acknowledged] = {}
@@ -75,8 +84,6 @@ class DeliveryWorkload:
         self.subscribed: set[bytes] = set()
         self.reported: list[tuple[Position, Position]] = []
         """The (start, end) ranges of stream positions that the consumer missed, according to the errors it received."""
-        self.tasks: dict[str, asyncio.Task[None]] = {}
-        self.events = sim.report.counts
 
     def segments(self) -> dict[int, SegmentMetadata]:
         return segments_in(self.sim.cluster.store.records(Topic.TREE).values())
@@ -95,6 +102,7 @@ class DeliveryWorkload:
             term = next(self.terms)
             for _ in range(self.rng.randrange(2, 20)):
                 payload, started = b"%d" % next(self.numbers), self.now()
+                self.busy()
                 position = await writer.append(payload)
                 ledger_id = self.segments()[position.segment].ledger_id
                 self.surviving[payload] = Acknowledged(position, ledger_id, started, term)
@@ -115,12 +123,12 @@ class DeliveryWorkload:
                         self.consumed.append(record.payload)
                     self.saved = str(reader.position)
         except StalePositionError as error:
-            self.events["stale"] += 1
+            self.counts["stale"] += 1
             if "may have been truncated" in str(error):
                 self.reported.append((Position(1, 0, 0), Position.parse(error.first_available)))
             self.saved = error.first_available
         except TruncatedError as error:
-            self.events["truncated"] += 1
+            self.counts["truncated"] += 1
             stale = self.consumed and self.consumed[-1] in self.lost  # its numbers say nothing about the new records
             start = Position(1, 0, 0) if stale else Position.parse(self.saved)
             self.reported.append((start, Position.parse(error.first_available)))
@@ -133,56 +141,39 @@ class DeliveryWorkload:
                 await reader.ack()
 
     async def maintainer(self, namespace: Namespace) -> None:
-        self.events["recovered by maintenance"] += len((await namespace.maintain()).recovered)
+        self.counts["recovered by maintenance"] += len((await namespace.maintain()).recovered)
         segments = self.segments()
         kept = {each.ledger_id for each in segments.values() if each.truncation is not Truncation.TRUNCATED}
         for record in self.surviving.values():
             if record.ledger_id not in kept:
-                self.events["expired"] += 1
+                self.counts["expired"] += 1
                 assert self.now() - record.appended_at >= MAX_AGE, f"{record} expired early"
         await asyncio.sleep(2)
 
-    async def start(self, name: str) -> None:
-        namespace = await namespace_on(self.sim, name, explicitLacInterval=self.rng.choice([0, 300]))
-        program = self.owner if name in OWNERS else getattr(self, name)
+    async def repeat(self, program: Callable[[Namespace], Awaitable[None]], namespace: Namespace) -> None:
+        while True:
+            with suppress(BookKeeperError):
+                await program(namespace)
+            await asyncio.sleep(0.2)
 
-        async def repeat() -> None:
-            while True:
-                with suppress(BookKeeperError):
-                    await program(namespace)
-                await asyncio.sleep(0.2)
+    def launch_all(self) -> None:
+        for name in CLIENTS:
+            self.launch(name, partial(self.repeat, self.owner if name in OWNERS else getattr(self, name)))
 
-        self.tasks[name] = self.sim.begin(name, repeat())
+    # --- restores ---
 
-    def kill(self, name: str) -> None:
-        if (task := self.tasks.pop(name, None)) is not None:
-            if task.done():
-                task.result()
-            self.sim.cluster.machine(name).kill()
-        self.sim.cut(name, STORE, False)
-
-    # --- faults ---
-
-    async def inject_fault(self) -> None:
-        name, kind = self.rng.choice([*OWNERS, *CLIENTS]), self.rng.random()
-        fault = "kill client" if kind < 0.6 else "expire session" if kind < 0.8 else "cut off from store"
-        if name not in self.tasks:
-            await self.start(name)
-        elif not self.sim.allow_fault(fault, name):
-            pass
-        elif fault == "kill client":
-            self.kill(name)
-        elif fault == "expire session":
-            self.sim.cluster.expire_session(name)
-        else:
-            self.sim.cut(name, STORE)
-            await asyncio.sleep(self.rng.uniform(1, 7))
-            self.sim.cut(name, STORE, False)
-        await asyncio.sleep(self.rng.uniform(0.1, 2.5))
+    async def back_up_and_restore(self) -> None:
+        snapshot = None
+        while self.cluster_faults and not self.faults.nemesis.stopped:
+            if snapshot is None and self.rng.random() < 0.5:
+                snapshot = self.cluster.snapshot_metadata()
+            elif snapshot is not None and self.rng.random() < 0.35 and self.sim.allow_fault("restore metadata", STORE):
+                await self.restore(snapshot)
+                snapshot = snapshot if self.rng.random() < 0.3 else None
+            await asyncio.sleep(self.rng.uniform(0.1, 3))
 
     async def restore(self, snapshot: dict[Topic, list[Record]]) -> None:
-        for name in CLIENTS:
-            self.kill(name)
+        self.stop(*CLIENTS)
         segments = segments_in(snapshot[Topic.TREE])
         ledgers = {segment.ledger_id for segment in segments.values()}
         self.surviving = {
@@ -197,49 +188,43 @@ class DeliveryWorkload:
         loses_segments = any(each.ledger_id not in ledgers for each in self.segments().values())
         self.sim.cluster.restore_metadata(snapshot)
         self.sim.metadata.restored(self.sim.cluster.store)
-        self.events["restore"] += 1
+        self.counts["restore"] += 1
         counter = self.counter()
         await asyncio.sleep(3)  # the bookies reconnect and move the ledger ids
         if loses_segments and newest < counter == self.counter():
             # The bookies hold no ledger whose id was issued after the snapshot, so they cannot notice: a stated limit
             # of the store's own restore. `metadata restore` always moves the ids.
-            self.events["unnoticed"] += 1
+            self.counts["unnoticed"] += 1
             await self.sim.on("b1", self.sim.cluster.driver("b1").restores.skip_ids(0))
-        for name in CLIENTS:
-            await self.start(name)
+        self.launch_all()
 
-    async def run(self) -> None:
+    # --- the run and its checks ---
+
+    async def start_preset(self) -> list[str]:
         sim, rng = self.sim, self.rng
         for name in (*CLIENTS, rng.choice(sim.cluster.names)):
             sim.cluster.machine(name).wall_offset_ms = rng.choice([0, 0, -8, 365]) * DAY_MS
-        setup = await namespace_on(sim, "setup")
+        setup = await self.create_namespace("setup")
         await sim.on("setup", setup.create("a"))
         await sim.on("setup", setup.subscriptions("a").commit("s", Position(1, 0, 0)))
         if rng.random() < 0.6:
             await sim.on("setup", setup.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, MAX_AGE)), "a"))
         sim.cluster.machine("setup").kill()
-        for name in CLIENTS:
-            await self.start(name)
-        snapshot = None
-        for _ in range(7):
-            await self.inject_fault()
-            if snapshot is None and rng.random() < 0.5:
-                snapshot = sim.cluster.snapshot_metadata()
-            elif snapshot is not None and rng.random() < 0.35 and sim.allow_fault("restore metadata", STORE):
-                await self.restore(snapshot)
-                snapshot = snapshot if rng.random() < 0.3 else None
-        for name in (*OWNERS, "maintainer"):
-            self.kill(name)
-        for name in ("consumer", "subscriber"):
-            if name not in self.tasks:
-                await self.start(name)
+        self.launch_all()
+        self.clients["operator"] = self.watch(asyncio.ensure_future(self.back_up_and_restore()))
+        return [*OWNERS, *CLIENTS]
+
+    async def finish_preset(self) -> None:
+        await self.join("operator")
+        if self.calm:  # the clients have not had the time of the faults to work
+            await asyncio.sleep(self.seconds)
+        self.stop(*OWNERS, "maintainer")
         with suppress(AssertionError):
-            await sim.until(lambda: not self.missing(), seconds=40)
-        for name in CLIENTS:
-            self.kill(name)
+            await self.sim.until(lambda: not self.missing(), seconds=40)
+        self.stop(*CLIENTS)
         assert not self.missing(), f"never delivered: {self.missing()}"
         assert len(set(self.consumed)) == len(self.consumed), "a record was delivered twice"
-        self.events["records"] += len(self.surviving)
+        self.counts["records"] += len(self.surviving)
 
     def missing(self) -> dict[bytes, Acknowledged]:
         consumed = set(self.consumed)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 from ....errors import BookKeeperError, StreamStateError
 from ....streams.dlsn import DLSN
@@ -22,20 +23,21 @@ from ....streams.policy import WritePolicy
 from ....streams.publishing.marker import PublishKey
 from ....streams.reading.reader import EARLIEST, Record
 from ....streams.writer import StreamWriter
+from ..preset import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 from ..simulation import Simulation
-from .base import MAX_CRASHES, PATH, CrashingClients, machine_of
+from .base import machine_of
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=15)
 EPOCHS = 6
 BATCHES = 30
 
 
-class PublishingWorkload(CrashingClients):
+class PublishingWorkload(Preset):
     """One run of the `streams` workload."""
 
     def __init__(self, sim: Simulation) -> None:
         super().__init__(sim)
-        self.max_crashes = 2 * MAX_CRASHES  # timed crashes mostly hit clients that still wait for the stream's lock
+        self.limits = SMALL_TRANSACTIONS
         self.batches = 0
         self.acknowledged: list[bytes] = []
         self.published: list[bytes] = []
@@ -57,6 +59,7 @@ class PublishingWorkload(CrashingClients):
                     async with await staging.open_segment("a", POLICY) as segment:
                         await segment.append_batch(payloads)
                         drafts.append(await segment.finish())
+                self.busy()
                 key = PublishKey(sink, epoch, f"print {epoch}")
                 await namespace.publish_segments({"a": drafts}, key, staging=staging, lock_timeout=None)
             except BookKeeperError:
@@ -73,12 +76,13 @@ class PublishingWorkload(CrashingClients):
                         self.batches += 1
                         records = [f"writer {self.batches} {i}".encode() for i in range(3)]
                         self.attempted.update(records)
+                        self.busy()
                         if self.rng.random() < 0.5:
                             await writer.append_batch(records)
                             self.acknowledged += records
                         else:
                             await self.pipeline(writer, records)
-                        if machine_of(namespace) in self.crashable and self.rng.random() < 0.05:
+                        if self.rng.random() < 0.05:
                             self.crash(machine_of(namespace))  # right after an acknowledgement
                         await asyncio.sleep(self.rng.uniform(0.0, 0.05))
             except BookKeeperError:
@@ -92,7 +96,7 @@ class PublishingWorkload(CrashingClients):
             self.acknowledged.append(record)
 
     async def follow(self, namespace: Namespace) -> None:
-        start: DLSN = EARLIEST
+        start: DLSN = self.seen[-1].position.next() if self.seen else EARLIEST
         while True:
             try:
                 async with namespace.open_reader("a", start) as reader:
@@ -119,26 +123,26 @@ class PublishingWorkload(CrashingClients):
             except BookKeeperError:
                 assert self.cluster_faults, "truncation failed on a healthy cluster"
 
-    async def run(self) -> None:
-        sim = self.sim
-        main = await self.namespace("m")
-        await sim.on("m", main.context.tree.make(PATH))
-        await sim.on("m", main.create("a"))
-        reading = sim.begin("r", self.follow(await self.namespace("r")))
-        truncating = sim.begin("t", self.truncate(await self.namespace("t")))
-        async with self.failing_cluster():
-            await asyncio.gather(
-                self.run_with_crashes("p1", lambda namespace: self.publish("p1", namespace)),
-                self.run_with_crashes("p2", lambda namespace: self.publish("p2", namespace)),
-                self.run_with_crashes("w1", self.write),
-                self.run_with_crashes("w2", self.write),
-            )
-        await sim.on("m", main.collect_staged(lost_after=-1, lock_timeout=None))
-        truncating.cancel()
-        await sim.on("m", main.truncate("a", EARLIEST, delete=True))  # finishes an interrupted truncation
-        await sim.on("m", main.seal("a", lock_timeout=None))
-        await sim.wait(reading)
-        await sim.on("m", self.check(main))
+    async def start_preset(self) -> list[str]:
+        await self.sim.on("m", (await self.create_namespace("m")).create("a"))
+        self.launch("r", self.follow)
+        self.launch("t", self.truncate)
+        for number in (1, 2):
+            self.launch(f"p{number}", partial(self.publish, f"p{number}"), crashes=MAX_CRASHES)
+            self.launch(f"w{number}", self.write, crashes=MAX_CRASHES)
+        self.lose_store_messages(0.01)
+        return list(self.clients)
+
+    async def finish_preset(self) -> None:
+        await self.join("p1", "p2", "w1", "w2")
+        self.stop("t")
+        await self.sim.on("m", self.seal(await self.namespace("m")))
+        await self.join("r")
+
+    async def seal(self, namespace: Namespace) -> None:
+        await namespace.collect_staged(lost_after=-1, lock_timeout=None)
+        await namespace.truncate("a", EARLIEST, delete=True)  # finishes an interrupted truncation
+        await namespace.seal("a", lock_timeout=None)
 
     async def check(self, namespace: Namespace) -> None:
         payloads = [record.payload for record in self.seen]

@@ -24,9 +24,8 @@ from ....streams.namespace import Namespace
 from ....streams.policy import Visibility, WritePolicy
 from ....streams.reading.reader import Record, StreamReader
 from ....streams.writer import StreamWriter
-from ...world.cluster import STORE
-from ..simulation import Simulation
-from .base import namespace_on
+from ..preset import CLUSTER_FAULTS, Preset
+from ..simulation import SHORT_TIMEOUTS, Simulation
 
 TASKS = 3
 STEPS = 10
@@ -46,14 +45,17 @@ async def records_of(namespace: Namespace) -> list[Record]:
         return [record async for record in reader]
 
 
-class WriterWorkload:
+class WriterWorkload(Preset):
     """One run of the `writers` workload."""
 
+    bookies = 3
+    seconds = 5.0
+    kinds = (*CLUSTER_FAULTS, "cut off client", "cut link one way")
+    fault_count = 6
+
     def __init__(self, sim: Simulation) -> None:
-        self.sim = sim
-        sim.create_cluster(3)
-        self.cluster_faults = not sim.options.calm and sim.options.fault_count != 0
-        self.rng = rng = sim.world.rng_for("writers")
+        super().__init__(sim)
+        rng, self.client_settings = self.rng, {**SHORT_TIMEOUTS, "metadataTimeoutSec": 2}
         self.reopen = rng.random() < 0.75
         self.has_rival = self.cluster_faults and rng.random() < 0.25
         self.policy = WritePolicy(
@@ -82,6 +84,7 @@ class WriterWorkload:
     async def step(self, writer: StreamWriter, task: int) -> None:
         style = self.rng.choice(["one", "batch", "sets", "nowait", "nowait", "soon", "many", "flush", "roll"])
         payloads = self.new_payloads(task, 1 if style == "one" else self.rng.randint(1, 6))
+        self.busy()
         if style in ("one", "batch", "sets"):
             await self.append_and_wait(writer, style, payloads)
         elif style == "many":
@@ -138,8 +141,8 @@ class WriterWorkload:
                 self.errors.append(error)
                 return
             except TimeoutError:
-                self.sim.report.counts["cancelled appends"] += 1
-            await asyncio.sleep(self.rng.choice([0, 0.002, 0.05]))
+                self.counts["cancelled appends"] += 1
+            await asyncio.sleep(self.rng.choice([0, 0.002, 0.05, 1]))
 
     async def write(self, writer: StreamWriter) -> None:
         await asyncio.gather(*(self.produce(writer, task) for task in range(TASKS)))
@@ -152,7 +155,7 @@ class WriterWorkload:
             self.errors.append(error)
 
     async def rival(self, namespace: Namespace) -> None:
-        await asyncio.sleep(self.rng.uniform(0, 0.5))
+        await asyncio.sleep(self.rng.uniform(0, 2))
         with suppress(BookKeeperError):
             async with namespace.open_writer("a", lock_timeout=None) as writer:
                 await asyncio.sleep(self.rng.choice([0, 1]))
@@ -173,59 +176,41 @@ class WriterWorkload:
                 except TimeoutError:
                     continue
 
-    async def inject_faults(self, writer: StreamWriter, client: BookKeeper) -> None:
-        sim, rng = self.sim, self.rng
-        for _ in range(rng.randint(1, 3)):
-            progress = min(self.issued.total() + rng.randint(3, 40), 90)
-            while self.issued.total() < progress and not writer._sender.task.done():  # noqa: ASYNC110
-                await asyncio.sleep(0.004)
-            kind = rng.choice(["crash", "requests", "responses", "fence", "fence", "store", "session"])
-            bookies = rng.sample(list(sim.cluster.names), rng.randint(1, 3))
-            if not sim.allow_fault(f"outage: {kind}", "w"):
-                continue
-            links = {
-                "requests": [("w", bookie) for bookie in bookies],
-                "responses": [(bookie, "w") for bookie in bookies],
-                "fence": [(bookie, "w") for bookie in sim.cluster.names],
-                "store": rng.choice([[("w", STORE), (STORE, "w")], [(STORE, "w")]]),
-            }.get(kind, [])
-            crashed = bookies[:2] if kind == "crash" else []
-            if kind == "session" or self.has_rival:
-                with suppress(StreamError):
-                    expire_session(sim, writer)
-            for link in links:
-                sim.mute(*link)
-            for bookie in crashed:
-                sim.cluster.machine(bookie).power_off()
-            if kind == "fence" and (segment := writer._sender._segment) is not None:  # as autorecovery does
-                await asyncio.sleep(rng.uniform(0, 0.05))
-                with suppress(BookKeeperError):
-                    await sim.on("r", fence(client, segment.metadata.ledger_id))
-            await asyncio.sleep(rng.uniform(0.5, 5))
-            for link in links:
-                sim.mute(*link, False)
-            for bookie in crashed:
-                while not await sim.cluster.start_bookie(bookie):  # noqa: ASYNC110
-                    await asyncio.sleep(0.5)
-
-    async def run(self) -> None:
-        sim = self.sim
-        own, other = await namespace_on(sim, "w"), await namespace_on(sim, "r")
-        writer = await sim.on("w", own.open_writer("a", create=True, policy=self.policy, reopen=self.reopen))
-        tailing = sim.begin("r", self.tail(await sim.on("r", other.open_reader("a"))))
-        work = [sim.begin("w", self.write(writer))]
+    async def fence_segment(self, writer: StreamWriter, client: BookKeeper) -> None:
+        """Fence the writer's ledger as autorecovery does, while responses to its appends are held back."""
+        progress = self.rng.randint(3, 60)
+        while self.issued.total() < progress and not writer._sender.task.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.004)
+        if (segment := writer._sender._segment) is None or not self.sim.allow_fault("fence segment", "w"):
+            return
         if self.has_rival:
-            work.append(sim.begin("r", self.rival(other)))
-        if self.cluster_faults:
-            faults = sim.cluster.faults
-            faults.lost_response_chance = faults.lost_request_chance = self.rng.choice([0, 0.02])
-            await self.inject_faults(writer, other.client)
-            faults.lost_response_chance = faults.lost_request_chance = 0
-        for task in work:
-            await sim.wait(task)
-        await sim.on("r", self.seal(other))
-        await sim.wait(tailing)
-        self.check(await sim.on("r", records_of(other)))
+            with suppress(StreamError):
+                expire_session(self.sim, writer)
+        for bookie in self.cluster.names:
+            self.sim.mute(bookie, "w")
+        await asyncio.sleep(self.rng.uniform(0, 0.05))
+        with suppress(BookKeeperError):
+            await fence(client, segment.metadata.ledger_id)
+        await asyncio.sleep(self.rng.uniform(0.5, 5))
+        for bookie in self.cluster.names:
+            self.sim.mute(bookie, "w", False)
+
+    async def start_preset(self) -> list[str]:
+        sim, own, other = self.sim, await self.create_namespace("w"), await self.namespace("r")
+        writer = await sim.on("w", own.open_writer("a", create=True, policy=self.policy, reopen=self.reopen))
+        self.clients["tail"] = self.watch(sim.begin("r", self.tail(await sim.on("r", other.open_reader("a")))))
+        self.clients["write"] = self.watch(sim.begin("w", self.write(writer)))
+        if self.has_rival:
+            self.clients["rival"] = self.watch(sim.begin("r", self.rival(other)))
+        if self.cluster_faults and self.rng.random() < 0.5:
+            self.clients["fence"] = self.watch(sim.begin("r", self.fence_segment(writer, other.client)))
+        self.lose_store_messages(self.rng.choice([0, 0.02]))
+        return ["w"]
+
+    async def finish_preset(self) -> None:
+        await self.join(*(name for name in self.clients if name != "tail"))
+        await self.sim.on("m", self.seal(await self.namespace("m")))
+        await self.join("tail")
 
     async def seal(self, namespace: Namespace) -> None:
         await asyncio.sleep(2)
@@ -235,7 +220,8 @@ class WriterWorkload:
             "verify found errors"
         )
 
-    def check(self, records: list[Record]) -> None:
+    async def check(self, namespace: Namespace) -> None:
+        records = await records_of(namespace)
         stored = {record.payload: record.position for record in records}
         assert len(stored) == len(records), "a record is stored twice"
         assert [record.sequence_id for record in records] == list(range(len(records))), "sequence ids have a gap"
