@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
@@ -78,35 +79,42 @@ class SimulatedStoreFaults(StoreFaults):
         """For each store operation's name, the number of upcoming requests to lose before the store applies them."""
         self.lose_responses_to: dict[str, int] = {}
         """For each store operation's name, the number of upcoming requests to apply but leave without a response."""
+        self.hits: Counter[str] = Counter()
+        """By machine, the number of requests that have failed or stalled because of these faults."""
+
+    def _failure(self, client: str, text: str, *, maybe_applied: bool = False) -> ServiceUnavailable:
+        self.hits[client] += 1
+        return ServiceUnavailable(f"{text} (simulated)", maybe_applied=maybe_applied)
 
     async def before(self, client: str, operation: str) -> None:
         if client in self.interceptors and operation.startswith("ledgers."):
             await asyncio.sleep(max(intercept() for intercept in self.interceptors.pop(client)))
-        await self._transmit(client, STORE, operation)
+        await self._transmit(client, operation)
         if self._rng.random() < self.refusal_chance:
-            raise ServiceUnavailable(f"{operation}: the store did not respond (simulated)")
+            raise self._failure(client, f"{operation}: the store did not respond")
         left = self.lose_requests_of.get(operation, 0)
         if left:
             self.lose_requests_of[operation] = left - 1
-            raise ServiceUnavailable(f"{operation}: the connection was lost (simulated)", maybe_applied=True)
+            raise self._failure(client, f"{operation}: the connection was lost", maybe_applied=True)
         if self.lost_request_chance and self._rng.random() < self.lost_request_chance:
             self._world.sometimes("store: a request was lost, and its sender cannot know")
-            raise ServiceUnavailable(f"{operation}: the connection was lost (simulated)", maybe_applied=True)
+            raise self._failure(client, f"{operation}: the connection was lost", maybe_applied=True)
 
     async def after(self, client: str, operation: str) -> None:
-        await self._transmit(STORE, client, operation, applied=True)
+        await self._transmit(client, operation, applied=True)
         left = self.lose_responses_to.get(operation, 0)
         if left:
             self.lose_responses_to[operation] = left - 1
         if left or self._rng.random() < self.lost_response_chance:
             self._world.sometimes("store: a response was lost after the change")
-            raise ServiceUnavailable(f"{operation}: the response was lost (simulated)", maybe_applied=True)
+            raise self._failure(client, f"{operation}: the response was lost", maybe_applied=True)
 
-    async def _transmit(self, source: str, target: str, operation: str, *, applied: bool = False) -> None:
-        link = self._world.link(source, target)
+    async def _transmit(self, client: str, operation: str, *, applied: bool = False) -> None:
+        link = self._world.link(STORE, client) if applied else self._world.link(client, STORE)
         await asyncio.sleep(link.sample_latency(self._rng))
-        chance = SLOW_CLIENT_CHANCE if source in self.slow_clients or target in self.slow_clients else self.stall_chance
+        chance = SLOW_CLIENT_CHANCE if client in self.slow_clients else self.stall_chance
         if chance and self._rng.random() < chance:
+            self.hits[client] += 1
             self.stalled.set()
             await asyncio.sleep(self._rng.random() * LONGEST_STALL)
         if not link.blocked:
@@ -115,9 +123,7 @@ class SimulatedStoreFaults(StoreFaults):
             async with asyncio.timeout(self.timeout):
                 await self._world.wait_unblocked(link)
         except TimeoutError:
-            raise ServiceUnavailable(
-                f"{operation}: the store is unreachable (simulated)", maybe_applied=applied
-            ) from None
+            raise self._failure(client, f"{operation}: the store is unreachable", maybe_applied=applied) from None
 
     def news_delay(self, client: str) -> float:
         return self._world.link(STORE, client).sample_latency(self._rng)

@@ -64,7 +64,7 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.engines = tuple((options.engine or engine) if journaled else DB for engine in engines)
     run.strands = rng.random() < 0.25 and not run.restores
     if rng.random() < 0.3 and not run.acknowledges_early:
-        _add_outages(rng, run, options)
+        _add_outages(rng, run)
     if "diskFailureTimeoutSec" in run.settings:  # a longer hang at startup would cost several bookies a disk
         run.kinds = tuple(kind for kind in run.kinds if kind != outages.PAUSE)
     if rng.random() < 0.15 and options.faults is None:  # without a spare, new segments must name absent bookies
@@ -137,15 +137,15 @@ def _add_compaction(rng: random.Random, run: Configuration) -> None:
     run.triggers += (COMPACTION_STEP,) * 6
 
 
-def _add_outages(rng: random.Random, run: Configuration, options: Options) -> None:
+def _add_outages(rng: random.Random, run: Configuration) -> None:
     """Add disk faults that end by themselves, with the default `diskFailurePolicy`."""
     run.settings |= {"diskFailurePolicy": "continue", "diskCheckInterval": 1000, "diskStallTimeoutSec": 3}
-    long = rng.random() < 0.15 and options.engine in (None, DB) and not run.restores
+    long = rng.random() < 0.15 and not run.restores
     if long or rng.random() < 0.6:
         run.settings["ledgerDirectories"] = "/ledgers1,/ledgers2"
     if long:  # only without a second loss can the former disks prove where an open ledger ends
         run.settings["diskFailureTimeoutSec"] = outages.FAILURE_TIMEOUT
-        run.engines, run.seconds = (DB,) * run.bookies, 16.0
+        run.seconds = 16.0
         run.kinds = (*[outages.LONG_OUTAGE] * 3, "kill client", "pause client")
         run.programs.pop("replacers", None)
     else:

@@ -6,23 +6,30 @@ its whole write set, and `doctor` warns of nothing but what is permanently gone.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import aclosing, suppress
 
 from ....client.client import BookKeeper
 from ....doctor.findings import Finding, Severity, examine
-from ....doctor.look import look
-from ....doctor.picture import Picture
+from ....doctor.look import look, sort_in
+from ....doctor.picture import Kind, Ledgers, Picture
 from ....errors import BKError, BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....quorum.distribution import Distribution
 from ....types import BookieId, LedgerState
-from ...faults.outages import LONG_OUTAGE
 from ..planned_faults import PlannedFaults
 from ..simulation import Simulation
 
 STRANDED = "a stranded ledger"
 DEPARTED = BookieId("departed:3181")
+
+LEDGER_FINDINGS: Mapping[str, Callable[[Ledgers], Kind]] = {
+    "unreadable": lambda ledgers: ledgers.unreadable,
+    "unrecoverable": lambda ledgers: ledgers.unrecoverable,
+    "under-replicated": lambda ledgers: ledgers.short,
+    "last-copy": lambda ledgers: ledgers.last_copy,
+}
+"""The findings that count ledgers. They name only a few examples, so the count must be explained too."""
 
 
 class Liveness:
@@ -63,37 +70,47 @@ class Liveness:
                 return gap
             self._complete[ledger_id] = metadata
         runtime = bk.context.runtime
+        driver = self._cluster.driver(runtime.hostname())
         try:
-            picture = await look(runtime, self._cluster.driver(runtime.hostname()), bk, lambda _: None)
+            picture = await look(runtime, driver, bk, lambda _: None)
+            async with aclosing(driver.underreplication.list()) as marks:
+                marked = [mark.ledger_id async for mark in marks if self._sim.metadata.current(mark.ledger_id)]
         except BookKeeperError as error:
             return f"doctor fails: {error!r}"
         for finding in examine(picture):
-            if finding.severity > Severity.NOTE and not self._is_permanent(finding, picture):
+            if finding.severity > Severity.NOTE and not self._is_permanent(finding, picture, marked):
                 return f"doctor reports {finding.name}: {finding.what}"
         return None
 
-    def _is_permanent(self, finding: Finding, picture: Picture) -> bool:
-        """Whether a finding is about something that the run has taken away for good."""
-        ledgers = {
-            "unreadable": picture.ledgers.unreadable,
-            "unrecoverable": picture.ledgers.unrecoverable,
-            "under-replicated": picture.ledgers.short,
-            "last-copy": picture.ledgers.last_copy,
-            "marked": picture.marked,
-        }
-        if finding.name in ledgers:  # the stranded ledger, and deleted ones whose metadata a restore brought back
-            return all(map(self._sim.history.is_deleted, ledgers[finding.name].examples))
+    def _is_permanent(self, finding: Finding, picture: Picture, marked: Collection[int]) -> bool:
+        """Whether everything that a finding covers has been taken away for good by the run."""
+        cluster, is_deleted = self._cluster, self._sim.history.is_deleted
+        if (kind := LEDGER_FINDINGS.get(finding.name)) is not None:
+            return kind(picture.ledgers).count == kind(self._deleted_ledgers(picture)).count and all(
+                map(is_deleted, kind(picture.ledgers).examples)
+            )
+        if finding.name == "marked":
+            return all(map(is_deleted, {*marked, *picture.marked.examples}))
         if finding.name == "entries-lost":
-            lost = {each for health in picture.health.values() for each in health.unrestored}
-            return lost.isdisjoint(self._stranded) and all(map(self._sim.history.is_deleted, lost))
+            return all(
+                sum(is_deleted(each) and each not in self._stranded for each in health.unrestored)
+                == health.unrestored_count
+                for health in picture.health.values()
+            )
         if finding.name == "disk-failed":
-            return LONG_OUTAGE in self._sim.report.injected or all(map(self._has_only_dead_disks, self._faults.live))
+            dead = {(cluster.bookie_id(n), root) for n in cluster.names for root in cluster.machine(n).disk.failed}
+            return {(bookie, root) for bookie, each in picture.health.items() for root in each.substitutes} <= dead
         if finding.name == "lost-bookies":
-            return bool(self._faults.lost or self._stranded)
-        return finding.name == "too-few-bookies" and len(picture.writable) == len(self._faults.live)
+            return picture.gone <= set(map(cluster.bookie_id, self._faults.lost))
+        return finding.name == "too-few-bookies" and picture.writable == set(map(cluster.bookie_id, self._faults.live))
 
-    def _has_only_dead_disks(self, name: str) -> bool:
-        return self._cluster.bookies[name].substitutes.keys() <= self._cluster.machine(name).disk.failed.keys()
+    def _deleted_ledgers(self, picture: Picture) -> Ledgers:
+        """Classify the stranded ledger, and the deleted ones whose metadata a restore has brought back."""
+        ledgers, checker = Ledgers(), self._sim.metadata
+        for ledger_id in filter(self._sim.history.is_deleted, checker.ledger_ids()):
+            if (metadata := checker.current(ledger_id)) is not None:
+                sort_in(ledgers, ledger_id, metadata, picture.writable | picture.read_only)
+        return ledgers
 
 
 async def _find_gap(bk: BookKeeper, metadata: LedgerMetadata) -> str | None:

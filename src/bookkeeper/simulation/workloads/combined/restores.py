@@ -6,7 +6,8 @@ The operator follows `docs/backup.md`, and the checkers give up only what that p
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import BytesIO
 
@@ -61,16 +62,13 @@ class Restorer:
 
     async def run(self, seconds: float) -> None:
         """Back up and restore within about `seconds`, resume garbage collection, and give the clients time to work."""
-        sim, rng, backup = self._sim, self._rng, BytesIO()
+        sim, rng = self._sim, self._rng
         await asyncio.sleep(rng.uniform(0.05, 0.3) * seconds)
         for _ in range(30):  # prefer a moment at which a ledger with entries is open
             if all(self._versions[ledger_id][-1].closed for ledger_id in sim.tap.confirmed.keys() & self._versions):
                 await asyncio.sleep(0.1)
         rolled = await self._await_roll()
-        try:
-            await sim.on(OPERATOR, self._back_up(backup))
-        except BookKeeperError:
-            return
+        backup = await sim.on(OPERATOR, self._back_up())
         if rng.random() < 0.7:
             await self._await_change([line.id for line in read_lines(backup) if isinstance(line, Ledger) and line.open])
         await asyncio.sleep(rng.uniform(0.1, 0.3) * seconds)
@@ -131,14 +129,30 @@ class Restorer:
             if all(self._versions[ledger_id][-1].ensembles == ensembles for ledger_id, ensembles in before.items()):
                 await asyncio.sleep(0.5)
 
-    async def _back_up(self, file: BytesIO) -> None:
+    @contextmanager
+    def _attempt(self, step: str) -> Iterator[None]:
+        """Suppress the error of a step if a fault has hit one of its requests. Otherwise raise `Violation`."""
+        hits = self._cluster.faults.hits
+        before = hits[OPERATOR]
+        try:
+            yield
+        except BookKeeperError as error:
+            if hits[OPERATOR] == before:
+                raise Violation(f"{step} failed, and no fault explains it: {error!r}") from error
+            self._sim.world.sometimes(f"restore: {step} is repeated")
+
+    async def _back_up(self) -> BytesIO:
         runtime = self._cluster.client_runtime(OPERATOR)
-        async with self._cluster.client(runtime):
-            driver = self._cluster.driver(OPERATOR)
-            instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
-            header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
-            await write_backup(driver, header, [PATH] if self._streams else [], file)
-        self._sim.world.note(OPERATOR, "has backed up the metadata")
+        while True:
+            with self._attempt("the backup"):
+                async with self._cluster.client(runtime):
+                    driver, file = self._cluster.driver(OPERATOR), BytesIO()
+                    instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
+                    header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
+                    await write_backup(driver, header, [PATH] if self._streams else [], file)
+                self._sim.world.note(OPERATOR, "has backed up the metadata")
+                return file
+            await asyncio.sleep(0.5)
 
     async def _restore(self, backup: BytesIO) -> None:
         """Wipe the store under the running bookies, and repeat `metadata restore` until it has completed."""
@@ -156,7 +170,7 @@ class Restorer:
         store.on_change = watch
         while store.on_change is watch:
             driver = MemoryDriver(store, runtime, name=OPERATOR)
-            with suppress(BookKeeperError):
+            with self._attempt("the restore"):
                 await driver.open()
                 await restore(runtime, driver, URI, backup, contents)
             await driver.close()
@@ -232,7 +246,7 @@ class Restorer:
         """Wait until every bookie that can start has reported, and run `metadata resume-gc --force`."""
         cluster = self._cluster
         while True:
-            with suppress(BookKeeperError):
+            with self._attempt("resume-gc"):
                 async with cluster.client(cluster.client_runtime(OPERATOR)):
                     driver = cluster.driver(OPERATOR)
                     records = RestoreRecords(driver, await driver.admin.instance_id())
