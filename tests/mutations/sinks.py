@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.metadata.tree import Delete
-from bookkeeper.simulation.workloads.sinks import exactly_once
+from bookkeeper.simulation.workloads.presets import exactly_once
 from bookkeeper.spark.writing import committing, tasks
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter

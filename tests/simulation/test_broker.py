@@ -7,8 +7,8 @@ import pytest
 
 from bookkeeper.broker import appender, producers
 from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.broker.workload import BrokerWorkload
 from bookkeeper.simulation.workloads.options import Options
+from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
 from bookkeeper.streams.segment_writer import SegmentWriter
 from tests.support.scale import scaled
 

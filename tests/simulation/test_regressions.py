@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from bookkeeper.simulation.checkers.wire import BookiePromises
-from bookkeeper.simulation.workloads.preset import Preset
+from bookkeeper.simulation.workloads.presets.base import Preset
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.workloads.streams.base import PATH, CrashableLedgers, namespace_of
 from bookkeeper.streams.errors import StagingLostError

@@ -8,8 +8,8 @@ from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, Visibility,
 from bookkeeper.errors import BookKeeperError, NotEnoughBookiesError, NotOwnerError
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
+from bookkeeper.simulation.workloads.presets.writers import expire_session, fence, records_of
 from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.workloads.streams.writers import expire_session, fence, records_of
 from bookkeeper.streams.sender import Sender
 from tests.simulation.scenario import BOOKIES, play
 from tests.support.scale import scaled

@@ -15,12 +15,12 @@ WORKLOADS = {
     "combined": "combined.workload:CombinedWorkload",
     "ledgers": "combined.workload:CombinedWorkload",
     "crashes": "crashes:CrashWorkload",
-    "streams": "streams.publishing:PublishingWorkload",
-    "writers": "streams.writers:WriterWorkload",
-    "delivery": "streams.delivery:DeliveryWorkload",
-    "sinks": "sinks.exactly_once:SinkWorkload",
-    "appends": "sinks.at_least_once:AppendWorkload",
-    "broker": "broker.workload:BrokerWorkload",
+    "streams": "presets.publishing:PublishingWorkload",
+    "writers": "presets.writers:WriterWorkload",
+    "delivery": "presets.delivery:DeliveryWorkload",
+    "sinks": "presets.exactly_once:SinkWorkload",
+    "appends": "presets.at_least_once:AppendWorkload",
+    "broker": "presets.broker:BrokerWorkload",
 }
 """The import path of each workload class, by the name that `--workload` takes. A run imports only its own workload."""
 

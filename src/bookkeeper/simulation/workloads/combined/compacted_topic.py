@@ -16,7 +16,7 @@ from ...checkers.history import Violation
 from ...checkers.keyed_log import KeyedLog
 from ..broker.brokers import PORT
 from ..broker.client import KafkaClient, KafkaRecord, encode_batch, encode_records
-from ..broker.workload import checked
+from ..broker.requests import checked
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs
 from ..planned_faults import RECOVERY_SECONDS

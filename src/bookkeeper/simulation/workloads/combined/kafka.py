@@ -15,7 +15,7 @@ from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
 from ..broker.brokers import PORT, SETTINGS
 from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
-from ..broker.workload import GROUP, REJOIN, RequestFailed, checked, join_group
+from ..broker.requests import GROUP, REJOIN, RequestFailed, checked, join_group
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs
 from ..simulation import Simulation

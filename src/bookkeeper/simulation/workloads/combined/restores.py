@@ -6,14 +6,15 @@ The operator follows `docs/backup.md`, and the checkers give up only what that p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from io import BytesIO
+from typing import TypeVar
 
 from ....cli.metadata.backup import read_lines, verify, write_backup
 from ....cli.metadata.restore import restore
-from ....errors import BookKeeperError
+from ....errors import BookKeeperError, NoSuchRecord, RecordChanged
 from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
 from ....metadata.formats.ledger import parse
 from ....metadata.ledger_metadata import LedgerMetadata
@@ -31,6 +32,8 @@ from ..ledgers.clients import Clients
 from ..simulation import Simulation
 from ..streams.base import PATH, namespace_of
 from .streams import URI, StreamPrograms
+
+T = TypeVar("T")
 
 OPERATOR = "operator"
 
@@ -129,30 +132,32 @@ class Restorer:
             if all(self._versions[ledger_id][-1].ensembles == ensembles for ledger_id, ensembles in before.items()):
                 await asyncio.sleep(0.5)
 
-    @contextmanager
-    def _attempt(self, step: str) -> Iterator[None]:
-        """Suppress the error of a step if a fault has hit one of its requests. Otherwise raise `Violation`."""
+    async def _repeat(self, step: str, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a step until it succeeds. Raises `Violation` if it fails although no fault has hit its requests."""
         hits = self._cluster.faults.hits
-        before = hits[OPERATOR]
-        try:
-            yield
-        except BookKeeperError as error:
-            if hits[OPERATOR] == before:
-                raise Violation(f"{step} failed, and no fault explains it: {error!r}") from error
+        while True:
+            before = hits[OPERATOR]
+            try:
+                return await attempt()
+            except BookKeeperError as error:
+                if hits[OPERATOR] == before:
+                    raise Violation(f"{step} failed, and no fault explains it: {error!r}") from error
             self._sim.world.sometimes(f"restore: {step} is repeated")
+            await asyncio.sleep(0.5)
 
     async def _back_up(self) -> BytesIO:
         runtime = self._cluster.client_runtime(OPERATOR)
-        while True:
-            with self._attempt("the backup"):
-                async with self._cluster.client(runtime):
-                    driver, file = self._cluster.driver(OPERATOR), BytesIO()
-                    instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
-                    header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
-                    await write_backup(driver, header, [PATH] if self._streams else [], file)
-                self._sim.world.note(OPERATOR, "has backed up the metadata")
-                return file
-            await asyncio.sleep(0.5)
+
+        async def attempt() -> BytesIO:
+            async with self._cluster.client(runtime):
+                driver, file = self._cluster.driver(OPERATOR), BytesIO()
+                instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
+                header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
+                await write_backup(driver, header, [PATH] if self._streams else [], file)
+            self._sim.world.note(OPERATOR, "has backed up the metadata")
+            return file
+
+        return await self._repeat("the backup", attempt)
 
     async def _restore(self, backup: BytesIO) -> None:
         """Wipe the store under the running bookies, and repeat `metadata restore` until it has completed."""
@@ -166,14 +171,19 @@ class Restorer:
                 self._update_checkers(lines)
                 store.on_change = checkers
 
+        async def attempt() -> None:
+            if store.on_change is watch:  # otherwise only the response to the last request was lost
+                driver = MemoryDriver(store, runtime, name=OPERATOR)
+                try:
+                    await driver.open()
+                    await restore(runtime, driver, URI, backup, contents)
+                finally:
+                    await driver.close()
+
         cluster.restore_metadata({topic: [] for topic in Topic})
         store.on_change = watch
-        while store.on_change is watch:
-            driver = MemoryDriver(store, runtime, name=OPERATOR)
-            with self._attempt("the restore"):
-                await driver.open()
-                await restore(runtime, driver, URI, backup, contents)
-            await driver.close()
+        await self._repeat("the restore", attempt)
+        assert store.on_change is not watch, "the restore has not written the instance id"
 
     async def _check_numbering(self) -> None:
         """Check that sequence ids grow across a restored roll. The simulated readers seldom see one before recovery."""
@@ -245,16 +255,17 @@ class Restorer:
     async def _resume_gc(self) -> None:
         """Wait until every bookie that can start has reported, and run `metadata resume-gc --force`."""
         cluster = self._cluster
-        while True:
-            with self._attempt("resume-gc"):
-                async with cluster.client(cluster.client_runtime(OPERATOR)):
-                    driver = cluster.driver(OPERATOR)
-                    records = RestoreRecords(driver, await driver.admin.instance_id())
-                    while status := await records.status():
-                        if set(status.unreported) <= set(map(cluster.bookie_id, self._nemesis.damaged)):
-                            self._overruled |= bool(status.unreported)
+
+        async def attempt() -> None:
+            async with cluster.client(cluster.client_runtime(OPERATOR)):
+                driver = cluster.driver(OPERATOR)
+                records = RestoreRecords(driver, await driver.admin.instance_id())
+                while status := await records.status():
+                    if set(status.unreported) <= set(map(cluster.bookie_id, self._nemesis.damaged)):
+                        self._overruled |= bool(status.unreported)
+                        with suppress(NoSuchRecord, RecordChanged):  # a bookie has ended or renewed the hold
                             await records.resume_gc(status.hold.version)
                             break
-                        await asyncio.sleep(0.5)
-                    return
-            await asyncio.sleep(0.5)
+                    await asyncio.sleep(0.5)
+
+        await self._repeat("resume-gc", attempt)

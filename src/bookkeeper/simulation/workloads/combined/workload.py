@@ -1,7 +1,7 @@
 """Runs a random subset of all clients and operator procedures on one cluster, under a random subset of all faults.
 
 `--workload combined` draws from everything. `--workload ledgers` and its options are presets with ledger clients only.
-The stream, sink and broker workloads are presets with clients of their own (`preset`).
+The stream, sink and broker workloads are presets with clients of their own (`presets`).
 
 A run has three phases. First the client programs work while the nemesis injects faults, and the checkers observe every
 result, bookie response, metadata change and restart. Then the faults end, and every bookie must become writable again.

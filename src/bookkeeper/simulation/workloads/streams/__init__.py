@@ -1,1 +1,1 @@
-"""Workloads that test streams (logs made of ledgers): writing, publishing, truncation and delivery to consumers."""
+"""Streams on simulated machines."""

@@ -35,8 +35,8 @@ from ....metadata.records.store import Record, Topic
 from ....streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ....streams.namespace import Namespace
 from ...world.cluster import STORE
-from ..preset import Preset
 from ..simulation import SHORT_TIMEOUTS, Simulation
+from .base import Preset
 
 MAX_AGE = 4.0
 DAY_MS = 86_400_000

@@ -28,9 +28,9 @@ from ....spark.writing.tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 from ....streams.errors import EpochConflictError
 from ....streams.namespace import Namespace
 from ...checkers.sinks import SinkChecker
-from ..preset import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 from ..simulation import Died, Simulation
 from ..streams.base import PATH, machine_of
+from .base import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 from .checkpoint import Checkpoint, ConcurrentDriverError
 
 INPUT = 40

@@ -14,16 +14,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from ...bookie.storage.engines import ENGINES
-from ...client.client import BookKeeper
-from ...errors import BookKeeperError
-from ...metadata.tree import Operation, RecordTree, TransactionLimits, Written
-from ...streams.namespace import Namespace
-from ..world.options import WorldOptions
-from .combined.workload import CombinedWorkload
-from .ledgers.configuration import Configuration, draw_basic
-from .simulation import SHORT_TIMEOUTS, Died, Simulation
-from .streams.base import PATH, namespace_of
+from ....bookie.storage.engines import ENGINES
+from ....client.client import BookKeeper
+from ....errors import BookKeeperError
+from ....metadata.tree import Operation, RecordTree, TransactionLimits, Written
+from ....streams.namespace import Namespace
+from ...world.options import WorldOptions
+from ..combined.workload import CombinedWorkload
+from ..ledgers.configuration import Configuration, draw_basic
+from ..simulation import SHORT_TIMEOUTS, Died, Simulation
+from ..streams.base import PATH, namespace_of
 
 CRASH = "power off client"
 CLUSTER_FAULTS = ("power off bookie", "expire session", "cut off from store", "cut off client")
@@ -124,7 +124,12 @@ class Preset(CombinedWorkload):
 
     def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         """Fail the run if `task` raises an exception."""
-        task.add_done_callback(lambda _: task.cancelled() or ((error := task.exception()) and self.sim.fail(error)))
+
+        def ended(_: object) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.sim.fail(error)
+
+        task.add_done_callback(ended)
         return task
 
     async def join(self, *machines: str) -> None:

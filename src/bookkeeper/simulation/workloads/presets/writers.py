@@ -24,8 +24,8 @@ from ....streams.namespace import Namespace
 from ....streams.policy import Visibility, WritePolicy
 from ....streams.reading.reader import Record, StreamReader
 from ....streams.writer import StreamWriter
-from ..preset import CLUSTER_FAULTS, Preset
 from ..simulation import SHORT_TIMEOUTS, Simulation
+from .base import CLUSTER_FAULTS, Preset
 
 TASKS = 3
 STEPS = 10

@@ -23,9 +23,9 @@ from ....streams.policy import WritePolicy
 from ....streams.publishing.marker import PublishKey
 from ....streams.reading.reader import EARLIEST, Record
 from ....streams.writer import StreamWriter
-from ..preset import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 from ..simulation import Simulation
-from .base import machine_of
+from ..streams.base import machine_of
+from .base import MAX_CRASHES, SMALL_TRANSACTIONS, Preset
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=15)
 EPOCHS = 6
