@@ -106,8 +106,9 @@ async def run(root, engine, seconds):
         await until(lambda: writable(client), "the bookies to start")
         ledgers = await fill(client, stack, bookies)
         print("usage before:", *(each.usage() for each in bookies), flush=True)
+        assert not await bad_copies(client)  # the logs that this opens must not prevent the remount
         for each in bookies:
-            fail_file_system(each.disks[1].data.parent, "errors")
+            fail_file_system(each.disks[1].data.parent, "read-only" if each is bookies[0] else "errors")
         await asyncio.sleep(seconds)
         for each in bookies:
             await each.disks[1].remount()

@@ -139,13 +139,17 @@ class Partition:
             except (Exception, asyncio.CancelledError) as error:
                 failure = error
         await self._scope.close()
-        if self._opened:
-            self._opened = False
-            healthy = failure is None and self._failure is None
-            await self._thread.submit(self._flusher.close, healthy)
-            self.reads.close()
+        was_open, self._opened = self._opened, False
+        try:
+            if was_open:
+                healthy = failure is None and self._failure is None
+                await self._thread.submit(self._flusher.close, healthy)
+        except Exception as error:  # an open file would keep a failed disk from being unmounted
+            failure = failure or error
         await self._readers.close()
         await self._thread.close()
+        if was_open:
+            self.reads.close()
         if failure is not None:
             raise failure
 

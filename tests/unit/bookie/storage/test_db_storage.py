@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import hashlib
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -14,6 +16,7 @@ import pytest
 from bookkeeper.bookie.file_names import log_name
 from bookkeeper.bookie.storage import partition
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage, directory_options, memory_budget
+from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.bookie.storage.write_cache import LedgerBuffer
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import (
@@ -699,3 +702,21 @@ async def test_a_slow_lookup_of_the_last_entry_does_not_hide_what_a_flush_indexe
         await add(storage, 1, [1])
         await storage.flush()
         assert await storage.read_entry(1, 1) == entry(1, 1)
+
+
+async def test_entry_logs_are_closed_even_if_the_index_fails_to_close(tmp_path, monkeypatch):
+    async with opened(tmp_path) as storage:
+        await add(storage, 1, range(3))
+    async with opened(tmp_path) as storage:
+        await storage.read_entry(1, 0)
+        (log,) = storage.directories[0].reads._logs.open_logs.values()
+        log, close = weakref.ref(log.file), LocationIndex.close
+
+        def fail(index):
+            close(index)
+            raise OSError(errno.EROFS, "Read-only file system")
+
+        monkeypatch.setattr(LocationIndex, "close", fail)
+        with pytest.raises(OSError, match="Read-only"):
+            await storage.close()
+        assert log() is None
