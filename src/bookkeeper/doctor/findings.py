@@ -469,8 +469,8 @@ def disk_waiting(picture: Picture) -> Finding | None:
         "disk-waiting",
         Severity.WARNING,
         "; ".join(found),
-        "make the disk work again, and the bookie starts by itself with all its data. If the disk is lost for good, "
-        "follow 'Replace a disk' in docs/failures.md",
+        "make the disk work again; a bookie that is still running then starts with all its data. If the disk is lost "
+        "for good, follow 'Replace a disk' in docs/failures.md",
     )
 
 

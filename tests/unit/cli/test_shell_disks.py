@@ -123,6 +123,13 @@ async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path, 
     await host.check()
 
 
+@pytest.mark.parametrize("engine", [DB])
+async def test_a_blank_disk_without_a_substitute_is_not_called_restored(host):
+    shutil.rmtree(disk := host.disks[1])
+    disk.mkdir()
+    assert f"remove-disk {disk}" in (await host.shell("restore-disk", disk, 2)).output
+
+
 @ENGINES
 async def test_a_working_disk_is_removed_restored_and_removed_for_good(host):
     disk = host.disks[0]

@@ -36,6 +36,11 @@ async def restore_disk(
     files = runtime.files
     stored, in_use = await _state(files, config, driver, bookie_id, root)
     if (source := in_use.pop(root, None)) is None:
+        if not files.exists(f"{current(root)}/{VERSION_FILE}"):
+            raise ConfigurationError(
+                f"{root} has no cookie, and no substitute to move to it. Mount its disk; or if that is lost and this "
+                f"is a new one, first run `bookkeeper shell remove-disk {root}`"
+            )
         return None
     if not files.is_dir(root):
         raise ConfigurationError(f"{root} does not exist: mount its disk first")
