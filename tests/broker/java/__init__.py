@@ -1,5 +1,6 @@
 """Apache Kafka's Java client and tools, which Maven fetches on first use."""
 
+import fcntl
 import os
 import subprocess
 import zlib
@@ -20,11 +21,22 @@ def jars(version=VERSION):
     cache_home = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
     directory = cache_home / "bookkeeper-interop" / f"kafka-tools-{version}-{zlib.crc32(pom.read_bytes()):08x}"
     if not (directory / ".complete").exists():
-        fetch = ["-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={directory}"]
-        fetch += ["-Pmirror-maker"] * (version == VERSION)  # the other releases serve only as brokers
-        subprocess.run([require("mvn"), *fetch, f"-Dkafka.version={version}"], check=True)
-        (directory / ".complete").touch()
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        with (directory.parent / "kafka-tools.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # parallel test workers would write the same files
+            if not (directory / ".complete").exists():
+                _fetch(pom, version, directory)
     return directory
+
+
+def _fetch(pom, version, directory):
+    words = ["-q", "-B", "-U", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={directory}"]
+    words += ["-Pmirror-maker"] * (version == VERSION)  # the other releases serve only as brokers
+    for attempts_left in reversed(range(3)):
+        done = subprocess.run([require("mvn"), *words, f"-Dkafka.version={version}"], check=not attempts_left)
+        if done.returncode == 0:
+            (directory / ".complete").touch()
+            return
 
 
 def command(tool, *arguments, version=VERSION):
