@@ -83,7 +83,7 @@ def late_ticks_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(awake.AwakeClock, "_tick", tick)
 
 
-@mutation(Seeds(**BURSTS))
+@mutation(Seeds(faults=("narrow links of client",), client_settings={"addEntryTimeoutSec": 1}, **BURSTS))
 def adds_expire_although_responses_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Adds do not time out while their bookie keeps responding."""
 
