@@ -112,12 +112,15 @@ class Audit:
         return gap
 
     def intact_copies(self, ledger: LedgerHistory) -> dict[int, str]:
-        """Search all entry logs on all disks, in use or not. Returns one place for each acknowledged entry found."""
+        """Search all entry logs on the bookies' configured disks, in use or not. Returns one place for each
+        acknowledged entry found."""
         found = {}
         for name in self._cluster.names:
             disk = self._cluster.machine(name).disk
+            volumes = {disk.volume_of(root) or root for root in self._cluster.config(name).ledgerDirectories}
             for path, inode in disk.names.items():
-                if path.endswith(".log") and disk.failed.get(disk.volume_of(path) or "") != DEAD:
+                volume = disk.volume_of(path) or ""
+                if path.endswith(".log") and volume in volumes and disk.failed.get(volume) != DEAD:
                     for entry_id, data in ledger.given.items():
                         for start, end in _find(inode.seen, ledger.ledger_id, entry_id, data):
                             if inode.bad.isdisjoint(range(start // SECTOR, -(-end // SECTOR))):
