@@ -184,8 +184,14 @@ class Nemesis:
 
     async def _restart(self, name: str, delay: float) -> None:
         await asyncio.sleep(delay)
-        while not self.stopped and not self.cluster.is_up(name):
+        while (not self.stopped or self._is_awaited(name)) and not self.cluster.is_up(name):
             if await self.cluster.start_bookie(name):
                 await self._on_restart(name)
                 return
             await asyncio.sleep(0.5 + self._rng.random())
+
+    def _is_awaited(self, name: str) -> bool:
+        """Whether another bookie is starting on a failed disk. It waits for its peers, and `stop` waits for it."""
+        cluster = self.cluster
+        starting = (each for each in cluster.names if cluster.is_up(each) and not cluster.is_serving(each))
+        return name not in self.damaged and any(cluster.machine(each).disk.failed for each in starting)

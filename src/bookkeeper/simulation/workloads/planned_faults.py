@@ -69,7 +69,8 @@ class PlannedFaults:
         while waiting:
             if now() > deadline:
                 raise Violation(f"{waiting[0]} {self._trouble(waiting[0])} after {RECOVERY_SECONDS:.0f} s")
-            for name in waiting:
+            # A bookie with a failed disk starts only once its peers run.
+            for name in sorted(waiting, key=lambda name: bool(cluster.machine(name).disk.failed)):
                 if not cluster.is_up(name) and not await cluster.start_bookie(name):
                     cluster.machine(name).kill()
                     if name in self.nemesis.damaged:
