@@ -211,6 +211,26 @@ def test_a_power_loss_at_any_step_of_the_return_loses_no_entry(engine, monkeypat
     assert any(crash_after(calls) for calls in range(5, 5000, scaled(41, 1)))
 
 
+@pytest.mark.parametrize(("ack", "marked", "serves"), [(2, BOOKIES, True), (1, BOOKIES, False), (1, ["b2"], True)])
+def test_marks_delay_a_substitute_only_if_the_peers_together_may_lack_an_entry(ack, marked, serves):
+    async def scenario(s):
+        writers = await written(s, ack=ack)
+        await recovered(s, writers)
+        await s.connect("o")
+        marks = s.cluster.driver("o").underreplication
+        await s.on("o", marks.disable())
+        for writer in writers:
+            await s.on("o", marks.mark(writer.id, [BookieId(f"{name}:3181") for name in marked]))
+        may_lose(s, "b1")
+        disks(s)[0].failed["/ledgers2"] = errno.EIO
+        await asyncio.sleep(60)
+        assert s.cluster.is_serving("b1") == serves
+        disks(s)[0].failed.clear()
+        await taken_back(s)
+
+    play(scenario, settings=IMPATIENT)
+
+
 def test_a_disk_that_keeps_failing_is_not_taken_back():
     async def scenario(s):
         await written(s)

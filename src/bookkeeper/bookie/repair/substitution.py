@@ -83,7 +83,7 @@ class SubstitutionCheck:
             async for ledger_id, record in found:
                 home = directories.ledger[ledger_id % len(directories.ledger)]
                 if home in affected and isinstance(record, LedgerMetadata) and assignment.has_bookie(record, own):
-                    if not can_refill(record, own, sound.difference(incomplete.get(ledger_id, ()))):
+                    if not can_refill(record, own, sound, incomplete.get(ledger_id, ())):
                         return f"too few other bookies can supply ledger {ledger_id}"
                     assigned += _stored_bytes(record, own)
                     all_closed &= record.closed
@@ -122,15 +122,20 @@ class SubstitutionCheck:
         return max(assigned if engine == DB else assigned - kept, kept * len(lost) // len(working))
 
 
-def can_refill(record: LedgerMetadata, own: BookieId, sound: Collection[BookieId]) -> bool:
-    """Whether the `sound` bookies have every entry that `own` must store, and can recover the ledger without `own`."""
+def can_refill(record: LedgerMetadata, own: BookieId, sound: Collection[BookieId], marked: Collection[str]) -> bool:
+    """Whether the `sound` bookies have every entry that `own` must store, and can recover the ledger without `own`.
+
+    A `marked` bookie may lack entries, so it is no source on its own. Several are if they intersect every ack quorum.
+    Waiting for their marks would not help, because no mark is removed while `own` is down.
+    """
     schedule, end = schedule_of(*record.quorums), assignment.end_id(record)
+    coverage = quorum_coverage(record.write_quorum, record.ack_quorum)
     for first, members in record.ensembles.items():
         is_tail = not record.closed and first == record.last_ensemble[0]
-        needed = quorum_coverage(record.write_quorum, record.ack_quorum) if is_tail else int(first < end)
-        for indexes in schedule.write_sets:
+        for indexes in schedule.write_sets if is_tail or first < end else ():
             write_set = [members[index] for index in indexes]
-            if own in write_set and sum(each in sound for each in write_set) < needed:
+            peers = {each for each in write_set if each in sound}
+            if own in write_set and len(peers) < coverage and (is_tail or peers.issubset(marked)):
                 return False
     return True
 
