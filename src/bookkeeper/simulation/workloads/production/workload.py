@@ -198,18 +198,22 @@ class ProductionWorkload:
 
     async def _attend(self, operator: Operator) -> None:
         """Follow `doctor` until it reports no problem. It gets some time to itself after each round."""
-        for seconds in (*PATIENCE[:ROUNDS], None):
+        for seconds in PATIENCE[:ROUNDS]:
             diagnosis = await self._diagnose()
             if not diagnosis.problems and not await self._service_problem(unattended=False):
                 return
-            if seconds is None:
-                raise Violation(f"after the operator has followed its advice {ROUNDS} times, {diagnosis}")
             await operator.follow(diagnosis)
             await self._timeline.stay_awake()
             await self._timeline.skip(seconds)
             await self._timeline.stay_awake()
+        # A garbage collection pass outlasts one waking period, so each restart by the operator may have ended one.
+        await self._wait_for(self._warnings, WEEKS, f"after the operator has followed its advice {ROUNDS} times")
 
     # --- checks ---
+
+    async def _warnings(self) -> str | None:
+        diagnosis = await self._diagnose()
+        return str(diagnosis) if diagnosis.problems else await self._service_problem(unattended=False)
 
     async def _wait_for(
         self, problem: Callable[[], Awaitable[str | None]], skips: tuple[float, ...], when: str
