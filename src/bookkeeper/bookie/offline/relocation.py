@@ -7,7 +7,7 @@ and verified and the cookies have changed, so a move can be interrupted and repe
 from __future__ import annotations
 
 from contextlib import suppress
-from posixpath import basename
+from posixpath import basename, dirname
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, InvalidCookieError
@@ -60,6 +60,7 @@ async def restore_disk(
         await worker.close()
     await substitutes.switch(files, driver, stored, substitutes.applied(config, in_use), [root])
     files.remove_tree(source)
+    files.fsync_dir(dirname(source.rstrip("/")))
     return copied
 
 

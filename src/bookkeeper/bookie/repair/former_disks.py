@@ -194,6 +194,7 @@ class FormerDisk:
             files.remove_tree(folder)
             if parent != self._root.rstrip("/") and set(files.listdir(parent)) <= {TEMPORARY_FILE}:
                 files.remove_tree(parent)
+            files.fsync_dir(self._root)
 
     def _complete(self, folder: str, unclosed: Mapping[int, Sequence[int]]) -> dict[int, int]:
         """Return the ledgers that hold every entry of the folder's index, each with the `closed_at` that it noted."""

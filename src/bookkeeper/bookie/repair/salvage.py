@@ -142,6 +142,7 @@ class Salvage:
             if delete and await self._is_spent(reading):
                 await self._storage.flush()  # its entries may be only in the write cache
                 await self._thread.submit(self._files.unlink, path)
+                await self._thread.submit(self._files.fsync_dir, folder)  # its space is about to be used again
                 del self._readings[path]
 
     async def _is_spent(self, reading: _Reading) -> bool:

@@ -419,7 +419,7 @@ class SimulatedDisk:
         self._unsynced_moves = [move for move in self._unsynced_moves if _parent(move[1]).rstrip("/") + "/" != prefix]
         names, durable = self.names, self._durable_names
         for name in [name for name, inode in durable.items() if names.get(name) is not inode]:
-            if _parent(name) + "/" == prefix:
+            if _parent(name) + "/" == prefix or (name.startswith(prefix) and _parent(name) not in self.directories):
                 del durable[name]
         for name, inode in names.items():
             if name not in durable and _parent(name) + "/" == prefix:
