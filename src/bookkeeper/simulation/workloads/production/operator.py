@@ -58,6 +58,8 @@ class Operator:
             self._check_other_files(diagnosis)
         if self._rounds > 1 and any(words in advice for words in ("add a disk", "add bookies", "add disk")):
             self._enlarge_disks(self._cluster.names)
+        if self._rounds > 2 and [each.name for each in diagnosis.problems] == ["old-files"]:
+            self._delete_damaged_files(diagnosis)
         for name in self._cluster.names:
             bookie = self._cluster.bookie_id(name)
             if bookie in diagnosis.picture.gone:
@@ -73,6 +75,14 @@ class Operator:
         health = diagnosis.picture.health[self._cluster.bookie_id(name)]
         stayed = health.old_files if self._rounds > 1 else ()
         return [each for each in self._cluster.config(name).ledgerDirectories if each in (*health.substitutes, *stayed)]
+
+    def _delete_damaged_files(self, diagnosis: Diagnosis) -> None:
+        """Delete the unreadable old logs that `restore-disk` has left, as `doctor` allows if it finds nothing else."""
+        for bookie, health in diagnosis.picture.health.items():
+            disk = self._cluster.machine(bookie.partition(":")[0]).disk
+            folders = tuple(f"{folder}/" for each in health.old_files.values() for folder in each)
+            for path in [path for path, inode in disk.names.items() if path.startswith(folders) and inode.bad]:
+                disk.lose_file(path)
 
     def _check_other_files(self, diagnosis: Diagnosis) -> None:
         """Delete other programs' files. Raises `Violation` if `doctor` counts the bookie's data among them."""
