@@ -321,7 +321,11 @@ class KeyedPrograms:
         for log in self._logs():
             log.unread = None
             await namespace.subscriptions(log.stream.name).delete(SUBSCRIBER)
-            await self._configure(namespace, log, policy, False)
+            try:
+                await self._configure(namespace, log, policy, False)
+            except TopicNotFoundError:  # a broker would finish an interrupted creation, but none runs now
+                await Topics(namespace).finish(TOPIC)
+                raise
         for machine in self._sim.world.machines.values():
             machine.wall_offset_ms = int(2000 * LONG_GRACE)
 
