@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from collections import defaultdict
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
+
+import bookkeeper
+from bookkeeper.streams import internal
 
 ROOT = Path(__file__).parent.parent / "src" / "bookkeeper"
 
@@ -93,6 +98,11 @@ def last_name(node):
     return getattr(node, "id", getattr(node, "attr", "")).lstrip("_")
 
 
+def package_of(*name):
+    """Return the package that defines an imported name, which may be a public one of `bookkeeper`."""
+    return bookkeeper._HOMES.get(name[1], name[1]).partition(".")[0]
+
+
 class Module:
     """What the rules need to know about one source file, collected in a single pass."""
 
@@ -122,7 +132,9 @@ class Module:
                 if not node.level:
                     self.absolute_from_imports.append((node.lineno, origin[0]))
                 else:
-                    self.origins |= {alias.asname or alias.name: (*origin, alias.name)[1] for alias in node.names}
+                    self.origins |= {
+                        alias.asname or alias.name: package_of(*origin, alias.name) for alias in node.names
+                    }
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 self.calls.append((node.lineno, node.func.id))
             elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
@@ -169,9 +181,44 @@ def test_imports_go_down_the_layers(modules):
         f"{module.path}:{line} imports {'.'.join(name)}"
         for module in modules
         for line, name in module.imports
-        if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, name[1])
+        if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, package_of(*name))
     ]
     assert not upward, "\n".join(upward)
+
+
+STREAMS_INTERFACE = ("bookkeeper", "streams", "internal")
+
+
+def test_other_packages_import_one_module_of_streams(modules):
+    """The simulator inspects and patches internals, and `__init__` lists the public names."""
+    found = [
+        f"{module.path}:{line} imports {'.'.join(name)}"
+        for module in modules
+        if module.top not in ("streams", "simulation", "__init__")
+        for line, name in module.imports
+        if name[:2] == STREAMS_INTERFACE[:2] and name[:-1] != STREAMS_INTERFACE
+    ]
+    assert not found, "import from `bookkeeper` or `streams.internal`:\n" + "\n".join(found)
+
+
+def test_the_streams_interface_exports_exactly_what_is_used(modules):
+    declared = {
+        alias.asname or alias.name: (node.module, alias.name)
+        for node in ast.walk(ast.parse((ROOT / "streams/internal.py").read_text()))
+        if isinstance(node, ast.ImportFrom) and node.level
+        for alias in node.names
+    }
+    loaded = {name: (home, internal._ORIGINAL_NAMES.get(name, name)) for name, home in internal._HOMES.items()}
+    assert loaded == declared, "`_EXPORTS` must list the imports above it"
+    used = {name[-1] for module in modules for _, name in module.imports if name[:-1] == STREAMS_INTERFACE}
+    assert used == set(declared), "export each name that is imported, and remove the others"
+
+
+def test_the_streams_interface_loads_only_what_is_asked_for():
+    program = "import sys; from bookkeeper.streams.internal import DLSN; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert "bookkeeper.streams.dlsn" in loaded
+    assert not {"bookkeeper.streams.stream", "pyarrow", "numpy"} & set(loaded)
 
 
 def foreign_private_uses(modules):

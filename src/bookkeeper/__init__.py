@@ -114,7 +114,9 @@ if TYPE_CHECKING:
     from .streams.publishing.publisher import Published
     from .streams.publishing.staged import StagedSegment, Staging
     from .streams.reading.lost import LostRecords
-    from .streams.reading.reader import EARLIEST, LATEST, Record, SequenceId, StreamReader, TxId
+    from .streams.reading.reader import StreamReader
+    from .streams.reading.records import Record
+    from .streams.reading.starts import EARLIEST, LATEST, SequenceId, TxId
     from .streams.reading.subscriptions import Subscriptions
     from .streams.reading.verify import CheckedSegment
     from .streams.retention.choice import RetentionMode, RetentionPolicy
@@ -235,14 +237,9 @@ _PUBLIC = {
     "streams.publishing.marker": ("PublishKey",),
     "streams.publishing.publisher": ("Published",),
     "streams.publishing.staged": ("StagedSegment", "Staging"),
-    "streams.reading.reader": (
-        "EARLIEST",
-        "LATEST",
-        "Record",
-        "SequenceId",
-        "StreamReader",
-        "TxId",
-    ),
+    "streams.reading.reader": ("StreamReader",),
+    "streams.reading.records": ("Record",),
+    "streams.reading.starts": ("EARLIEST", "LATEST", "SequenceId", "TxId"),
     "streams.retention.choice": ("RetentionMode", "RetentionPolicy"),
     "streams.reading.subscriptions": ("Subscriptions",),
     "streams.reading.verify": ("CheckedSegment",),

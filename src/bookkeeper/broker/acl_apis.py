@@ -6,18 +6,18 @@ import logging
 from collections.abc import Iterable
 
 from ..errors import BookKeeperError
-from ..streams.topics import OldBrokerError
-from ..streams.topics.acls import (
+from ..streams.internal import (
     Acl,
     AclFilter,
     InvalidAclError,
+    OldBrokerError,
     Operation,
     PatternType,
     Permission,
     ResourceType,
     check_host,
+    is_range,
 )
-from ..streams.topics.hosts import is_range
 from . import wire
 from .authorizer import CLUSTER, Access, Authorizer
 from .errors import Code, KafkaError, kafka_error

@@ -10,19 +10,27 @@ from itertools import compress, cycle, islice
 from typing import TypeAlias, TypeVar
 
 from ..errors import BookKeeperError, LockError, NotOwnerError
-from ..streams.topics import Topic, TopicExistsError, TopicLimitError, TopicNotFoundError
-from ..streams.topics.acls import Operation
-from ..streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
-from ..streams.topics.configs import (
+from ..streams.internal import (
     BOOLEANS,
     MAX_INT,
+    MAX_PARTITIONS,
+    MAX_REPLICAS,
     NAMES,
     NUMBERS,
+    OFFSETS_TOPIC,
+    Configs,
+    Operation,
+    Topic,
+    TopicExistsError,
+    TopicLimitError,
+    TopicNotFoundError,
+    TopicState,
+    check_topic_name,
     checked_configs,
     config_warnings,
     default_configs,
+    is_topic_name,
 )
-from ..streams.topics.topic import OFFSETS_TOPIC, Configs, State, check_topic_name, is_topic_name
 from . import wire
 from .authorizer import CLUSTER, TOPIC, Access
 from .cluster import Cluster
@@ -170,7 +178,7 @@ class AdminApis:
     def _describe(self, name: str, brokers: dict[int, Message], error: Code | None) -> Message:
         topic = self._cluster.topics.get(name) if is_topic_name(name) else None
         if topic is None or not topic.partitions:
-            creating = topic is not None and topic.state is State.CHANGING
+            creating = topic is not None and topic.state is TopicState.CHANGING
             code = Code.LEADER_NOT_AVAILABLE if creating else Code.UNKNOWN_TOPIC_OR_PARTITION
             invalid = not is_topic_name(name) and not name.startswith("__")
             return {

@@ -13,17 +13,25 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from .. import Compression, EndOfStreamError, StreamWriter
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import Runtime
-from ..streams.accumulator import Positions
-from ..streams.errors import EndOfStreamError
-from ..streams.formats.codec import MAX_BODY_BYTES, Compression
-from ..streams.formats.entry import encode_entry, open_entry
-from ..streams.formats.records import CONTROL, END_TXID, HEADER, HEADER_SIZE, encode_record, leading_control_size
-from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
-from ..streams.packing import EncodedEntry
-from ..streams.policy import LARGEST_BODY
-from ..streams.writer import StreamWriter
+from ..streams.internal import (
+    CONTROL,
+    END_TXID,
+    HEADER,
+    HEADER_SIZE,
+    LARGEST_BODY,
+    MAX_BODY_BYTES,
+    PRODUCER_STATE,
+    EncodedEntry,
+    Positions,
+    SegmentMetadata,
+    encode_entry,
+    encode_record,
+    leading_control_size,
+    open_entry,
+)
 from .batches import ProducedBatch, codec_of, with_offset
 from .epochs import LeaderEpoch
 from .errors import Code, KafkaError, kafka_error
@@ -166,8 +174,7 @@ class Appender:
     def encode(self, append: _Append, position: int, entry: int) -> list[EncodedEntry]:
         """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
         batch, entries, prefix = append.batch, [], b""
-        segment = self.writer.core.sender.segment
-        assert segment is not None
+        segment = self.writer.core.open_segment
         append.epoch = self._epoch.issued(segment.metadata.ledger_id)
         tiny = self._runtime.buggify("broker: an entry for each record", 0.2)
         due = entry >= self._snapshot_entry or self._bytes_to_snapshot <= 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from ..streams.topics.topic import OFFSETS_TOPIC, State, Topic
+from ..streams.internal import OFFSETS_TOPIC, Topic, TopicState
 
 
 class _Assignment:
@@ -29,7 +29,7 @@ def assign(topics: Mapping[str, Topic], brokers: Collection[int]) -> dict[str, T
     The brokers' numbers of partitions differ by at most one, both in total and within each topic. Partitions of a live
     broker move only if that requires it. The offsets topic does not count towards the total.
     """
-    assignments = [_Assignment(topic, brokers) for topic in topics.values() if topic.state is not State.DELETING]
+    assignments = [_Assignment(topic, brokers) for topic in topics.values() if topic.state is not TopicState.DELETING]
     for internal in (False, True):
         _balance(
             [assignment for assignment in assignments if (assignment.topic.name == OFFSETS_TOPIC) == internal], brokers

@@ -13,9 +13,9 @@ from collections.abc import Container, Iterable
 from contextlib import aclosing
 from ipaddress import ip_network
 
+from .. import Namespace
 from ..errors import StreamMetadataError
-from ..streams.namespace import Namespace
-from ..streams.topics.acls import (
+from ..streams.internal import (
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -26,10 +26,11 @@ from ..streams.topics.acls import (
     Permission,
     ResourceType,
     StoredAcls,
+    exclude_old_brokers,
+    parse_address,
+    parse_range,
     read_stored,
 )
-from ..streams.topics.hosts import parse_address, parse_range
-from ..streams.topics.members import exclude_old_brokers
 from .config import BrokerConfiguration
 from .errors import Code, KafkaError
 

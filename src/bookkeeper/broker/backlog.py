@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from .. import CorruptEntryError
 from ..client.entry import LedgerEntry
-from ..streams.errors import CorruptEntryError
-from ..streams.formats.blocks import decode_block
-from ..streams.formats.entry import open_entry, producer_codec
-from ..streams.formats.records import encode_record, encode_records
-from ..streams.formats.segment import SegmentMetadata
-from ..streams.formats.stored import StoredRecords
-from ..streams.reading.search import decode_stored
+from ..streams.internal import (
+    SegmentMetadata,
+    StoredRecords,
+    decode_block,
+    decode_stored,
+    encode_record,
+    encode_records,
+    open_entry,
+    producer_codec,
+)
 from .batches import HEADER_SIZE, ZSTD, build_batch
 from .transcode import RecordsBuilder, has_record_sets
 

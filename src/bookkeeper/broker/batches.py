@@ -10,8 +10,7 @@ import google_crc32c
 import lz4.frame
 from isal import igzip
 
-from ..streams.topics.configs import LARGEST_RECORD, number
-from ..streams.topics.topic import Configs
+from ..streams.internal import LARGEST_RECORD, Configs, number
 from . import transcode
 from .errors import Code, KafkaError, transactions_refused
 

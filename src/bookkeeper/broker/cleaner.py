@@ -13,9 +13,7 @@ from functools import partial
 
 from ..errors import BookKeeperError, NotOwnerError, StreamConflictError
 from ..runtime import Runtime, TaskScope
-from ..streams.stream import Stream
-from ..streams.topics import Topic
-from ..streams.topics.configs import compaction_policy
+from ..streams.internal import Stream, Topic, compaction_policy
 from .cluster import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules

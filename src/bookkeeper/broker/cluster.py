@@ -16,19 +16,28 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import aclosing, suppress
 from itertools import chain, count
 
+from .. import Namespace
 from ..errors import BookKeeperError, ConfigurationError, MetadataError, RecordChanged, StreamMetadataError
 from ..metadata.id_blocks import LAST_INITIAL_BLOCK
 from ..metadata.tree import Member
 from ..runtime import TaskScope, guarded
 from ..runtime.tasks import first_completed
 from ..runtime.waiting.backoff import Backoff, Pauses
-from ..streams.namespace import Namespace
-from ..streams.topics import Topic, Topics
-from ..streams.topics.catalog import MAX_ATTEMPTS
-from ..streams.topics.configs import LARGEST_RECORD
-from ..streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
-from ..streams.topics.tables import Rows, Table
-from ..streams.topics.topic import DIRECTORY, State
+from ..streams.internal import (
+    DIRECTORY,
+    LARGEST_RECORD,
+    LEVEL,
+    MAX_ATTEMPTS,
+    Endpoint,
+    Node,
+    Rows,
+    Table,
+    Topic,
+    Topics,
+    TopicState,
+    age_rank,
+    read_brokers,
+)
 from .assignment import assign
 from .epochs import LeaderEpoch
 from .errors import Code, KafkaError
@@ -178,7 +187,9 @@ class Cluster:
         """Wait briefly until all partitions of these topics have running leaders. Missing topics are ignored."""
 
         def settled() -> bool:
-            topics = (topic for topic in map(self.topics.get, names) if topic and topic.state is not State.DELETING)
+            topics = (
+                topic for topic in map(self.topics.get, names) if topic and topic.state is not TopicState.DELETING
+            )
             return all(topic.partitions and self.brokers.keys() >= set(topic.leaders) for topic in topics)
 
         await self.refresh()
@@ -293,9 +304,9 @@ class Cluster:
         await self.refresh()
 
     async def _finish_operations(self) -> None:
-        def unfinished() -> list[tuple[str, str, State]]:
+        def unfinished() -> list[tuple[str, str, TopicState]]:
             topics = self.topics.values() if self._is_controller() else ()
-            return [(topic.name, topic.id, topic.state) for topic in topics if topic.state is not State.READY]
+            return [(topic.name, topic.id, topic.state) for topic in topics if topic.state is not TopicState.READY]
 
         await self._until(lambda: bool(unfinished()))
         before = unfinished()

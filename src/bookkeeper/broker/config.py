@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from ..config import StringList
 from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
-from ..streams.topics.catalog import MAX_REPLICAS
+from ..streams.internal import MAX_REPLICAS
 from .principals import MappingRules
 
 log = logging.getLogger(__name__)

@@ -13,16 +13,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from .. import SegmentLimitError, StreamWriter
 from ..errors import BookKeeperError, NotEnoughBookiesError
 from ..runtime import TaskScope
 from ..runtime.tasks import first_completed
-from ..streams.dlsn import DLSN
-from ..streams.errors import SegmentLimitError
-from ..streams.stream import Stream
-from ..streams.topics import StoredGroup, Topic
-from ..streams.topics.catalog import LOCK_SECONDS
-from ..streams.topics.groups import (
+from ..streams.internal import (
+    DLSN,
+    LOCK_SECONDS,
+    OFFSETS_TOPIC,
     Change,
+    StoredGroup,
+    Stream,
+    Topic,
     apply_change,
     encode_change,
     generation_change,
@@ -31,8 +33,6 @@ from ..streams.topics.groups import (
     replay,
     snapshot_change,
 )
-from ..streams.topics.topic import OFFSETS_TOPIC
-from ..streams.writer import StreamWriter
 from .cluster import repeat
 from .errors import Code, KafkaError
 from .group import Group

@@ -10,12 +10,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, suppress
 
+from .. import Namespace
 from ..errors import MetadataError
 from ..runtime.tasks import first_completed
-from ..streams.namespace import Namespace
-from ..streams.topics.offsets import epoch_of
-from ..streams.topics.tables import Rows, Table
-from ..streams.topics.topic import DIRECTORY
+from ..streams.internal import DIRECTORY, Rows, Table, epoch_of
 
 CHECK_SECONDS = 10.0
 CATCH_UP_SECONDS = 2.0

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from .. import EndOfStreamError
 from ..errors import BookKeeperError, NotEnoughBookiesError, StreamNotFoundError
-from ..streams import topics
-from ..streams.errors import EndOfStreamError
+from ..streams.internal import (
+    InvalidPartitionsError,
+    InvalidTopicConfigError,
+    InvalidTopicError,
+    TopicExistsError,
+    TopicLimitError,
+    TopicNotFoundError,
+)
 
 MAX_MESSAGE_LENGTH = 2000
 
@@ -93,12 +100,12 @@ class CloseConnection(Exception):
 
 
 _CODES: dict[type[BaseException], Code] = {
-    topics.TopicNotFoundError: Code.UNKNOWN_TOPIC_OR_PARTITION,
-    topics.TopicExistsError: Code.TOPIC_ALREADY_EXISTS,
-    topics.InvalidTopicError: Code.INVALID_TOPIC_EXCEPTION,
-    topics.InvalidPartitionsError: Code.INVALID_PARTITIONS,
-    topics.InvalidTopicConfigError: Code.INVALID_CONFIG,
-    topics.TopicLimitError: Code.POLICY_VIOLATION,
+    TopicNotFoundError: Code.UNKNOWN_TOPIC_OR_PARTITION,
+    TopicExistsError: Code.TOPIC_ALREADY_EXISTS,
+    InvalidTopicError: Code.INVALID_TOPIC_EXCEPTION,
+    InvalidPartitionsError: Code.INVALID_PARTITIONS,
+    InvalidTopicConfigError: Code.INVALID_CONFIG,
+    TopicLimitError: Code.POLICY_VIOLATION,
     StreamNotFoundError: Code.UNKNOWN_TOPIC_OR_PARTITION,
     EndOfStreamError: Code.POLICY_VIOLATION,
     NotEnoughBookiesError: Code.NOT_ENOUGH_REPLICAS,

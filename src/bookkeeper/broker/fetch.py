@@ -11,9 +11,7 @@ from itertools import compress
 from typing import Any, TypeAlias, TypeVar
 
 from ..errors import BookKeeperError
-from ..streams.topics.acls import Operation
-from ..streams.topics.offsets import end_of_epoch
-from ..streams.topics.topic import Topic, is_topic_name
+from ..streams.internal import Operation, Topic, end_of_epoch, is_topic_name
 from . import wire
 from .appender import ENTRY_BYTES
 from .authorizer import CLUSTER, TOPIC, Access

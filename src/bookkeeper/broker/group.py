@@ -17,7 +17,7 @@ from enum import StrEnum
 from functools import partial
 
 from ..runtime import Runtime, TimerHandle
-from ..streams.topics import StoredGroup, StoredMember
+from ..streams.internal import StoredGroup, StoredMember
 from . import wire
 from .config import BrokerConfiguration
 from .errors import Code, KafkaError

@@ -8,11 +8,19 @@ from functools import partial, wraps
 from typing import Any
 
 from ..errors import BookKeeperError
-from ..streams.topics import CommittedOffset, StoredGroup, Topic
-from ..streams.topics.acls import Operation
-from ..streams.topics.groups import TopicPartition, commit_change, partition_of_group, removal_change
-from ..streams.topics.offsets import resume_offset
-from ..streams.topics.topic import OFFSETS_TOPIC, is_topic_name
+from ..streams.internal import (
+    OFFSETS_TOPIC,
+    CommittedOffset,
+    Operation,
+    StoredGroup,
+    Topic,
+    TopicPartition,
+    commit_change,
+    is_topic_name,
+    partition_of_group,
+    removal_change,
+    resume_offset,
+)
 from . import wire
 from .admin import reachable_brokers
 from .authorizer import CLUSTER, GROUP, TOPIC, Access

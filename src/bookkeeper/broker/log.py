@@ -22,14 +22,20 @@ from ..client.reader import LedgerReader
 from ..errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
-from ..streams.context import NamespaceContext
-from ..streams.dlsn import DLSN
-from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
-from ..streams.formats.stored import StoredRecords
-from ..streams.reading.history import Entries
-from ..streams.reading.search import decode_stored
-from ..streams.stream import Stream
-from ..streams.topics.offsets import epoch_of, start_offset, with_offsets
+from ..streams.internal import (
+    DLSN,
+    PRODUCER_STATE,
+    Entries,
+    NamespaceContext,
+    SegmentMetadata,
+    StoredRecords,
+    Stream,
+    Truncation,
+    decode_stored,
+    epoch_of,
+    start_offset,
+    with_offsets,
+)
 from .backlog import BatchCollector, ReadOptions
 from .batches import empty_batch, extend_batch
 from .cluster import repeat

@@ -13,8 +13,7 @@ from ..admin.metrics.page import METRICS
 from ..admin.metrics.process import process_metrics
 from ..errors import ConfigurationError
 from ..security.tls import expiries
-from ..streams.topics.members import Endpoint
-from ..streams.topics.topic import OFFSETS_TOPIC
+from ..streams.internal import OFFSETS_TOPIC, Endpoint
 from .server import Broker
 
 QUANTILE_WINDOW_SECONDS = 60.0

@@ -16,20 +16,23 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from .. import Namespace, StreamPolicy, StreamWriter, WritePolicy
 from ..errors import BookKeeperError, NotOwnerError, StreamNotFoundError
 from ..metadata.walking import gather_bounded
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import first_completed
-from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
-from ..streams.formats.segment import Truncation as Marking
-from ..streams.namespace import Namespace
-from ..streams.policy import WritePolicy
-from ..streams.reading import seek
-from ..streams.retention.policies import StreamPolicy
-from ..streams.topics import Topic
-from ..streams.topics.catalog import LOCK_SECONDS
-from ..streams.topics.topic import OFFSETS_TOPIC, State
-from ..streams.writer import StreamWriter
+from ..streams.internal import (
+    LOCK_SECONDS,
+    OFFSETS_TOPIC,
+    PRODUCER_STATE,
+    SegmentMetadata,
+    Topic,
+    TopicState,
+    find_offset_at_latest_time,
+    find_offset_at_time,
+    position_of,
+)
+from ..streams.internal import Truncation as Marking
 from .appender import Appender, Outcome, load_producers
 from .batches import ProducedBatch
 from .cluster import Cluster, ProducerIds, repeat
@@ -142,7 +145,9 @@ class Partition:
 
     def update(self, topic: Topic) -> None:
         """Apply updated topic metadata, and reconfigure the writer if necessary."""
-        if topic.state is State.READY and (self.topic.state is not State.READY or topic.configs != self.topic.configs):
+        if topic.state is TopicState.READY and (
+            self.topic.state is not TopicState.READY or topic.configs != self.topic.configs
+        ):
             self._reconfigured.set()
         self.topic = topic
 
@@ -360,9 +365,9 @@ class Partition:
         await self.log.refresh()
         history, segments = self.log.stream.history, self.log.segments
         if time_ms is not None:
-            return await seek.find_offset_at_time(history, segments, time_ms)
+            return await find_offset_at_time(history, segments, time_ms)
         last_txid = max([flushed, *(each.last_txid for each in segments[-2:])])
-        return await seek.find_offset_at_latest_time(history, segments, last_txid)
+        return await find_offset_at_latest_time(history, segments, last_txid)
 
     async def size(self) -> int:
         """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
@@ -388,7 +393,7 @@ class Partition:
             if self._in_open_segment(offset):
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
-            position = await seek.position_of(stream.history, self.log.segments, max(offset, self.log.start))
+            position = await position_of(stream.history, self.log.segments, max(offset, self.log.start))
             await truncation.truncate(position)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.delete_truncated()

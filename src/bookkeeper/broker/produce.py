@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from ..errors import BookKeeperError
-from ..streams.topics.acls import Operation, ResourceType
+from ..streams.internal import Operation, ResourceType
 from . import wire
 from .authorizer import TOPIC
 from .batches import Decompressor, ProducedBatch, parse_batch

@@ -11,14 +11,19 @@ import math
 from dataclasses import replace
 from functools import partial
 
+from .. import RetentionMode, RetentionPolicy
 from ..errors import BookKeeperError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
-from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
-from ..streams.retention.choice import RetentionMode, RetentionPolicy
-from ..streams.stream import Stream
-from ..streams.topics import Topic
-from ..streams.topics.configs import effective_policy, upgraded_settings
+from ..streams.internal import (
+    PRODUCER_STATE,
+    SegmentMetadata,
+    Stream,
+    Topic,
+    Truncation,
+    effective_policy,
+    upgraded_settings,
+)
 from .cluster import repeat
 from .partition import SPARED_LEDGER, Partitions, Shared
 from .schedules import Schedule, Schedules

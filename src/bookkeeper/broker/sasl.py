@@ -14,12 +14,12 @@ import re
 from base64 import b64decode, b64encode
 from contextlib import aclosing
 
+from .. import Namespace
 from ..errors import ConfigurationError, StreamMetadataError
 from ..runtime import Runtime
 from ..security.secret_files import read_text
 from ..security.tls import file_version
-from ..streams.namespace import Namespace
-from ..streams.topics.credentials import HASHES, MIN_ITERATIONS, ByUser, Credential, Credentials
+from ..streams.internal import HASHES, MIN_ITERATIONS, ByUser, Credential, Credentials
 from .errors import Code, KafkaError
 
 log = logging.getLogger(__name__)

@@ -9,8 +9,7 @@ from contextlib import aclosing, suppress
 
 from ..errors import BookKeeperError
 from ..runtime import Runtime, TaskScope
-from ..streams.topics import Topic
-from ..streams.topics.topic import State
+from ..streams.internal import Topic, TopicState
 from .cluster import Cluster
 
 
@@ -73,7 +72,7 @@ class Schedules:
             (topic, index, old.get((topic.id, index)) or Schedule(self._runtime, self._tasks))
             for topic in topics
             for index in range(topic.partitions)
-            if self._cluster.leads(topic, index) and topic.state is State.READY
+            if self._cluster.leads(topic, index) and topic.state is TopicState.READY
         ]
         self._schedules = {(topic.id, index): schedule for topic, index, schedule in selected}
         for key, schedule in old.items():

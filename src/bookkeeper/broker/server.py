@@ -10,11 +10,11 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from .. import Namespace
 from ..errors import ConfigurationError
 from ..runtime import TaskScope
 from ..security.tls import TlsContext
-from ..streams.namespace import Namespace
-from ..streams.topics.members import Endpoint
+from ..streams.internal import Endpoint
 from .acl_apis import AclApis
 from .admin import AdminApis
 from .authorizer import Authorizer

@@ -7,8 +7,7 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from ..errors import BookKeeperError
-from ..streams.topics.acls import Operation
-from ..streams.topics.credentials import ByUser, Credential, InvalidCredentialError, check_credential, check_name
+from ..streams.internal import ByUser, Credential, InvalidCredentialError, Operation, check_credential, check_name
 from . import wire
 from .authorizer import CLUSTER
 from .errors import Code, KafkaError, kafka_error

@@ -8,10 +8,9 @@ from typing import Annotated
 
 import typer
 
+from .. import Namespace
 from ..runtime import Runtime
-from ..streams.namespace import Namespace
-from ..streams.topics import read_brokers
-from ..streams.topics.acls import (
+from ..streams.internal import (
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -23,9 +22,11 @@ from ..streams.topics.acls import (
     PatternType,
     Permission,
     ResourceType,
+    parse_address,
+    parse_range,
+    read_brokers,
     read_stored,
 )
-from ..streams.topics.hosts import parse_address, parse_range
 from .options import JsonOption, grouped
 from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table, sure
 from .stream.common import ForceOption, NamespaceOptions

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.formats import text
+from ..streams.internal import InputError, compression_of, decoded, is_utf8, lines, wide_encoding_of
 from .output import fail, print_notice, progress_bar
 from .session import Stop
 
@@ -111,7 +111,7 @@ class Input:
         return []
 
     def _warn_if_encoded(self, head: bytes) -> None:
-        if kind := text.compression_of(head) or (text.wide_encoding_of(head) or "")[:6].upper():
+        if kind := compression_of(head) or (wide_encoding_of(head) or "")[:6].upper():
             print_notice(
                 f"warning: {self._source} looks like {kind} data, and is split at every newline byte; {self._hint}"
             )
@@ -141,13 +141,13 @@ class TextInput:
 
     def __init__(self, source: LineSource, encoding: str | None, *, limit: int) -> None:
         self._source = source
-        self._batches = self._validated(text.lines(text.decoded(self._chunks(), encoding), limit=limit))
+        self._batches = self._validated(lines(decoded(self._chunks(), encoding), limit=limit))
 
     def read(self) -> list[bytes]:
         """Return the next complete lines, or none at the end. Blocks. Raises `BadInput`, `OSError`."""
         try:
             return next(self._batches, [])
-        except text.InputError as error:
+        except InputError as error:
             raise BadInput(error.describe(str(self._source))) from None
 
     def _chunks(self) -> Iterator[bytes]:
@@ -158,9 +158,9 @@ class TextInput:
     def _validated(batches: Iterator[list[bytes]]) -> Iterator[list[bytes]]:
         line = 1
         for batch in batches:
-            if not text.is_utf8(b"\n".join(batch)):
-                line += list(map(text.is_utf8, batch)).index(False)
-                raise text.InputError("the text is not UTF-8; name its encoding, as in --encoding windows-1252", line)
+            if not is_utf8(b"\n".join(batch)):
+                line += list(map(is_utf8, batch)).index(False)
+                raise InputError("the text is not UTF-8; name its encoding, as in --encoding windows-1252", line)
             line += len(batch)
             yield batch
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from .. import Namespace
 from ..errors import ConfigurationError
 from ..properties import Properties, read_text
 from ..runtime import Runtime
-from ..streams.namespace import Namespace
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .options import grouped
 from .output import EXIT_USAGE, fail, print_line

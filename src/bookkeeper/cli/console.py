@@ -12,7 +12,7 @@ from ..console.service import ConsoleOptions, serve_console
 from ..metadata import open_driver
 from ..metadata.tree import check_path
 from ..runtime import Runtime
-from ..streams.names.address import parse_namespace
+from ..streams.internal import parse_namespace
 from . import output
 from .options import duration_option, grouped
 from .session import stoppable

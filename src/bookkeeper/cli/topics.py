@@ -10,10 +10,11 @@ from typing import Annotated, Any
 
 import typer
 
+from .. import Namespace
 from ..errors import LockError, NotOwnerError
 from ..runtime import Runtime
-from ..streams.namespace import Namespace
-from ..streams.topics import (
+from ..streams.internal import (
+    MAX_REPLICAS,
     GroupNotFoundError,
     Node,
     Progress,
@@ -23,15 +24,15 @@ from ..streams.topics import (
     TopicExistsError,
     TopicNotFoundError,
     Topics,
+    check_topic_name,
+    checked_configs,
+    config_warnings,
     group_progress,
     groups_lag,
     partition_offsets,
     read_brokers,
     read_groups,
 )
-from ..streams.topics.catalog import MAX_REPLICAS
-from ..streams.topics.configs import checked_configs, config_warnings
-from ..streams.topics.topic import check_topic_name
 from .options import JsonOption, grouped
 from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table, sure
 from .stream.common import ForceOption, NamespaceOptions

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from .. import Namespace
 from ..runtime import Runtime
-from ..streams.namespace import Namespace
-from ..streams.topics.credentials import (
+from ..streams.internal import (
     CREDENTIALS_LEVEL,
     HASHES,
     MAX_ITERATIONS,
@@ -20,8 +20,8 @@ from ..streams.topics.credentials import (
     Credentials,
     InvalidCredentialError,
     check_name,
+    old_brokers,
 )
-from ..streams.topics.members import old_brokers
 from .options import JsonOption, grouped
 from .output import EXIT_USAGE, fail, print_json, print_notice, print_table, sure
 from .stream.common import ForceOption, NamespaceOptions

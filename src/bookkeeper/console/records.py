@@ -7,19 +7,22 @@ import json
 from contextlib import suppress
 from typing import Any
 
+from .. import CorruptEntryError, EndOfStreamError, Namespace, Record, SchemaError, StalePositionError, StreamReader
 from ..admin.http.messages import BadBodyError
 from ..errors import IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.dlsn import position_text
-from ..streams.errors import CorruptEntryError, EndOfStreamError, SchemaError, StalePositionError
-from ..streams.namespace import Namespace
-from ..streams.reading.reader import StreamReader
-from ..streams.reading.records import Record
-from ..streams.reading.starts import CLOCK_TXIDS, StartAt, shown_time
-from ..streams.rows.values import to_json
-from ..streams.start_text import parse_start, resolved, start_before
-from ..streams.stream import Stream
-from ..streams.tags import check_position
+from ..streams.internal import (
+    CLOCK_TXIDS,
+    StartAt,
+    Stream,
+    check_position,
+    parse_start,
+    position_text,
+    resolved,
+    shown_time,
+    start_before,
+    to_json,
+)
 from .previews import formatted, preview
 
 PAGE_SIZE = 25

@@ -16,7 +16,7 @@ from ..admin.http.security import secured_server
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, InvalidStreamNameError, NamespaceNotBoundError, NoSuchLedger, StreamNotFoundError
 from ..runtime import Runtime
-from ..streams.topics import GroupNotFoundError, TopicNotFoundError
+from ..streams.internal import GroupNotFoundError, TopicNotFoundError
 from . import cluster, ledgers
 from .monitor import Monitor
 from .streams import Streams

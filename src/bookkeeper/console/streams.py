@@ -12,18 +12,12 @@ from collections.abc import Awaitable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
+from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, StreamInfo, open_namespace
 from ..admin.http.messages import BadBodyError, Request
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
-from ..streams.dlsn import DLSN, position_text
-from ..streams.errors import StreamEmptyError
-from ..streams.formats.segment import SegmentMetadata
-from ..streams.namespace import Namespace, StreamInfo
-from ..streams.opening import open_namespace
-from ..streams.reading.records import Record
-from ..streams.reading.starts import EARLIEST, SequenceId
-from ..streams.start_text import start_before
+from ..streams.internal import DLSN, SegmentMetadata, position_text, start_before
 from . import records
 from .monitor import Monitor
 from .previews import PREVIEW_BYTES

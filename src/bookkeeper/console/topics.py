@@ -11,11 +11,12 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
+from .. import Namespace
 from ..admin.http.messages import Request
 from ..errors import NamespaceNotBoundError
 from ..metadata.walking import concurrently
-from ..streams.namespace import Namespace
-from ..streams.topics import (
+from ..streams.internal import (
+    OFFSETS_TOPIC,
     GroupNotFoundError,
     Progress,
     StoredGroup,
@@ -27,9 +28,8 @@ from ..streams.topics import (
     partition_offsets,
     read_brokers,
     read_groups,
+    stream_offsets,
 )
-from ..streams.topics.offsets import stream_offsets
-from ..streams.topics.topic import OFFSETS_TOPIC
 from .monitor import Monitor
 from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, part
 

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from .. import ArchiveError as ArchiveError
 from ..errors import BookKeeperError, ConfigurationError, ServiceUnavailable, SessionLost, ZKError
-from ..streams.archive.errors import ArchiveError as ArchiveError
 
 
 class OptionError(ConfigurationError):

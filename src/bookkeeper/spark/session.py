@@ -18,14 +18,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar
 
+from .. import Namespace, Replication, open_namespace
 from ..client import client as aio
 from ..config import ClientConfiguration
 from ..errors import NamespaceNotBoundError, ZKError
 from ..runtime.loop_thread import LoopThread
 from ..runtime.real import RealRuntime
-from ..streams.ledgers import Replication
-from ..streams.namespace import Namespace
-from ..streams.opening import open_namespace
 
 T = TypeVar("T")
 

@@ -38,6 +38,7 @@ from .packing import EncodedRecords
 from .policy import WritePolicy
 from .recovery import recover_stream
 from .rows.schema import StreamSchema
+from .segment_writer import SegmentWriter
 from .segments import SegmentStore, start_sequence_id
 from .sender import Sender
 
@@ -56,10 +57,20 @@ class WriterCore:
     needs_keys: bool = False
     """Whether the stream is compacted, so that a record without a key would stay for ever."""
 
+    @property
+    def open_segment(self) -> SegmentWriter:
+        """The segment that is being written. There is one while records are being encoded."""
+        assert self.sender.segment is not None
+        return self.sender.segment
+
+    @property
+    def failed(self) -> bool:
+        return self.sender.failure is not None
+
     def check(self) -> None:
         """Raise if the writer accepts no more records."""
         if self.queue.refusal is not None:
-            self.failure_raised = self.sender.failure is not None
+            self.failure_raised = self.failed
             raise self.queue.refusal.with_traceback(None)
 
     def checked_row(self, payload: Payload) -> bytes:

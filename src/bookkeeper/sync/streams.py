@@ -22,50 +22,62 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
+from .. import (
+    EARLIEST,
+    CheckedSegment,
+    Codec,
+    Collected,
+    Compacted,
+    LostRecords,
+    Maintained,
+    Published,
+    PublishKey,
+    Record,
+    Replication,
+    Retained,
+    RetentionPolicy,
+    SegmentDraft,
+    StreamClosedError,
+    StreamInfo,
+    StreamPolicy,
+    StreamSchema,
+    WritePolicy,
+)
+from .. import Namespace as AsyncNamespace
+from .. import StagedSegment as AsyncStagedSegment
+from .. import Staging as AsyncStaging
+from .. import StreamReader as AsyncStreamReader
+from .. import StreamWriter as AsyncStreamWriter
+from .. import Subscriptions as AsyncSubscriptions
+from .. import open_namespace as opened_namespace
 from ..client.arguments import Payload, check_payloads
 from ..config import ClientConfiguration
 from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopEnded, LoopThread
-from ..streams import namespace as aio
-from ..streams import writer as aio_writer
-from ..streams.accumulator import Batch, Positions, TxidRequest
-from ..streams.arguments import (
+from ..streams.internal import (
+    DLSN,
+    GRACE_SECONDS,
+    LOST_AFTER,
     OMITTED,
+    Batch,
+    Columns,
     HeadersArgument,
+    LossCallback,
+    Marker,
     Omitted,
+    Positions,
+    RecordBatch,
+    SegmentMetadata,
+    StartAt,
+    TxidRequest,
+    check_count,
     checked_batch,
     checked_payload,
     checked_record,
+    checked_start,
     checked_txid,
 )
-from ..streams.compaction.compactor import Compacted
-from ..streams.dlsn import DLSN
-from ..streams.errors import StreamClosedError
-from ..streams.formats.keyed import Codec
-from ..streams.formats.segment import SegmentMetadata
-from ..streams.ledgers import Replication
-from ..streams.maintenance import Maintained
-from ..streams.namespace import Columns, StreamInfo
-from ..streams.opening import open_namespace as opened_namespace
-from ..streams.orphans import GRACE_SECONDS
-from ..streams.ownership import LossCallback
-from ..streams.policy import WritePolicy
-from ..streams.publishing import staged as aio_staged
-from ..streams.publishing.collecting import LOST_AFTER, Collected
-from ..streams.publishing.drafts import SegmentDraft
-from ..streams.publishing.marker import Marker, PublishKey
-from ..streams.publishing.publisher import Published
-from ..streams.reading import reader as aio_reader
-from ..streams.reading import subscriptions as aio_subscriptions
-from ..streams.reading.lost import LostRecords
-from ..streams.reading.reader import EARLIEST, Record, RecordBatch
-from ..streams.reading.starts import StartAt, checked_start
-from ..streams.reading.verify import CheckedSegment
-from ..streams.retention.choice import RetentionPolicy
-from ..streams.retention.policies import StreamPolicy
-from ..streams.retention.truncation import Retained
-from ..streams.rows.schema import StreamSchema
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
@@ -93,7 +105,7 @@ def open_namespace(
     """
     thread = LoopThread("bookkeeper-sync") if client is None else client._thread
 
-    async def start() -> aio.Namespace:
+    async def start() -> AsyncNamespace:
         return await opened_namespace(
             where,
             client=None if client is None else client._client,
@@ -120,7 +132,7 @@ class Namespace(ClosedAtExit, Blocking):
     `bookkeeper.Namespace` for arguments, results and errors.
     """
 
-    def __init__(self, namespace: aio.Namespace, thread: LoopThread, *, owns_thread: bool) -> None:
+    def __init__(self, namespace: AsyncNamespace, thread: LoopThread, *, owns_thread: bool) -> None:
         super().__init__(thread)
         self._namespace = namespace
         self._owns_thread = owns_thread
@@ -354,7 +366,7 @@ class Namespace(ClosedAtExit, Blocking):
             reopen=reopen,
             reopen_timeout=reopen_timeout,
         )
-        return StreamWriter(self._open(opening, aio_writer.StreamWriter.abort, timeout), self._thread)
+        return StreamWriter(self._open(opening, AsyncStreamWriter.abort, timeout), self._thread)
 
     def open_reader(
         self,
@@ -390,7 +402,7 @@ class Namespace(ClosedAtExit, Blocking):
             recover_abandoned=recover_abandoned,
             lock_timeout=lock_timeout,
         )
-        return StreamReader(self._open(opening, aio_reader.StreamReader.close, timeout), self._thread)
+        return StreamReader(self._open(opening, AsyncStreamReader.close, timeout), self._thread)
 
     def _open(
         self, opening: Coroutine[Any, Any, T], release: Callable[[T], Awaitable[None]], timeout: float | None
@@ -428,7 +440,7 @@ class Namespace(ClosedAtExit, Blocking):
 class Subscriptions(Blocking):
     """The subscribers of a stream. See `bookkeeper.Subscriptions`."""
 
-    def __init__(self, subscriptions: aio_subscriptions.Subscriptions, thread: LoopThread) -> None:
+    def __init__(self, subscriptions: AsyncSubscriptions, thread: LoopThread) -> None:
         super().__init__(thread)
         self._subscriptions = subscriptions
 
@@ -475,7 +487,7 @@ class _RecordPost(Post):
 class _RecordQueue(PostQueue):
     """Applies the bound and assigns transaction ids on the callers' threads, so that the call itself raises."""
 
-    def __init__(self, thread: LoopThread, writer: aio_writer.StreamWriter) -> None:
+    def __init__(self, thread: LoopThread, writer: AsyncStreamWriter) -> None:
         super().__init__(thread, writer.core.policy.pending_bytes, writer.core.policy.pending_bytes)
         self._writer = writer
         self._closed = False
@@ -526,7 +538,7 @@ class StreamWriter(Blocking):
     still written. For an unambiguous outcome use `append_soon`: it returns a future, or raises and appends nothing.
     """
 
-    def __init__(self, writer: aio_writer.StreamWriter, thread: LoopThread) -> None:
+    def __init__(self, writer: AsyncStreamWriter, thread: LoopThread) -> None:
         super().__init__(thread)
         self._writer = writer
         self._queue = _RecordQueue(thread, writer)
@@ -713,7 +725,7 @@ class StreamWriter(Blocking):
         try:
             return self._call_started(call(), deadline.left())
         except BookKeeperError:
-            if self._writer.core.sender.failure is not None:
+            if self._writer.core.failed:
                 self._queue.unreported.clear()
             raise
 
@@ -721,7 +733,7 @@ class StreamWriter(Blocking):
 class Staging(Blocking):
     """A run: ledgers to be published together. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
-    def __init__(self, staging: aio_staged.Staging, thread: LoopThread) -> None:
+    def __init__(self, staging: AsyncStaging, thread: LoopThread) -> None:
         super().__init__(thread)
         self._staging = staging
         self.path = staging.path
@@ -752,7 +764,7 @@ class Staging(Blocking):
 class StagedSegment(Blocking):
     """The writer of a draft. Leaving its `with` block without `finish` deletes the ledger."""
 
-    def __init__(self, segment: aio_staged.StagedSegment, thread: LoopThread) -> None:
+    def __init__(self, segment: AsyncStagedSegment, thread: LoopThread) -> None:
         super().__init__(thread)
         self._segment = segment
 
@@ -802,7 +814,7 @@ class StagedSegment(Blocking):
 class StreamReader(Blocking):
     """A reader of a stream; see `bookkeeper.StreamReader`. Threads may share it: each record goes to one of them."""
 
-    def __init__(self, reader: aio_reader.StreamReader, thread: LoopThread) -> None:
+    def __init__(self, reader: AsyncStreamReader, thread: LoopThread) -> None:
         super().__init__(thread)
         self._reader = reader
 
@@ -822,7 +834,7 @@ class StreamReader(Blocking):
 
     def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
         """Wait for the next record and return it with those visible after it; empty on timeout and at the end."""
-        aio_reader.check_count(most)
+        check_count(most)
         self._may_wait()
         reader, closes, deadline = self._reader, self._reader._closes, Deadline(timeout)
         while (reader._ready(closes) and reader._cursor.buffered >= most) or self._call(

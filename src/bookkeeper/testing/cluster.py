@@ -10,6 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from .. import open_namespace
 from ..bookie.bookie import Bookie
 from ..client.client import connect
 from ..config import ServerConfiguration
@@ -19,8 +20,7 @@ from ..peers import open_peers
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
-from ..streams.ledgers import replication_for
-from ..streams.opening import open_namespace
+from ..streams.internal import replication_for
 from ..types import BookieId
 from ..version import missing_for_bookies
 

@@ -11,10 +11,8 @@ from typing import Any
 
 import pytest
 
-from .. import sync
+from .. import Namespace, open_namespace, sync
 from ..client.client import BookKeeper, connect
-from ..streams.namespace import Namespace
-from ..streams.opening import open_namespace
 from .cluster import NAMESPACE, EmbeddedCluster
 
 async_fixture: Any

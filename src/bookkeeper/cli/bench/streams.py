@@ -12,14 +12,10 @@ from zlib import crc32
 
 import typer
 
+from ... import Compression, Namespace, StreamReader, StreamWriter, WritePolicy
 from ...errors import BookKeeperError, StreamExistsError
 from ...runtime import Runtime
-from ...streams.dlsn import DLSN
-from ...streams.formats.codec import Compression
-from ...streams.namespace import Namespace
-from ...streams.policy import WritePolicy
-from ...streams.reading.reader import StreamReader
-from ...streams.writer import StreamWriter
+from ...streams.internal import DLSN
 from ..options import JsonOption, grouped, size_option
 from ..session import Stop, stoppable
 from ..stream.common import NamespaceOptions, StreamName

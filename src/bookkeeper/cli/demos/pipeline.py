@@ -22,9 +22,9 @@ from typing import Any
 
 import bookkeeper
 
+from ... import Namespace
 from ...errors import StreamNotFoundError
 from ...runtime import Runtime
-from ...streams.namespace import Namespace
 from ..local.cluster import LocalCluster
 from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shlex
 
+from ... import Namespace
 from ...doctor.findings import Finding, Severity
 from ...doctor.picture import Kind
-from ...streams.namespace import Namespace
-from ...streams.orphans import read_intents
+from ...streams.internal import read_intents
 from ..output import counted
 
 ORPHAN_AGE_MS = 60_000

@@ -6,18 +6,11 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 
+from ... import Namespace, StreamEmptyError, open_namespace
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
 from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
-from ...streams.errors import StreamEmptyError
-from ...streams.maintenance import RECOVERED_AT_ONCE
-from ...streams.names.windows import NEWEST
-from ...streams.namespace import Namespace
-from ...streams.opening import open_namespace
-from ...streams.reading.queries import last_record
-from ...streams.reading.segment_list import retained
-from ...streams.stream import Stream
-from ...streams.topics import Topics
+from ...streams.internal import NEWEST, RECOVERED_AT_ONCE, Stream, Topics, last_record, retained
 from ..metadata.namespaces import find_namespaces
 from ..output import counted, text_of
 from .orphans import orphan_findings

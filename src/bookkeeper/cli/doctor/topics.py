@@ -6,14 +6,26 @@ import asyncio
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from ... import Namespace
 from ...doctor.findings import Finding, Severity
 from ...doctor.picture import EXAMPLES
 from ...errors import BookKeeperError
-from ...streams.namespace import Namespace
-from ...streams.topics import Lag, StoredGroup, Topic, Topics, groups_lag, read_brokers, read_groups
-from ...streams.topics.acls import Acls, read_stored
-from ...streams.topics.groups import TopicPartition
-from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, State
+from ...streams.internal import (
+    NO_LEADER,
+    OFFSETS_TOPIC,
+    Acls,
+    Lag,
+    Origin,
+    StoredGroup,
+    Topic,
+    TopicPartition,
+    Topics,
+    TopicState,
+    groups_lag,
+    read_brokers,
+    read_groups,
+    read_stored,
+)
 from ..output import counted, text_of
 
 MAX_LAG = 100_000
@@ -90,7 +102,7 @@ def _states(path: str, topics: Collection[Topic]) -> Iterator[Finding]:
             "once all brokers and readers are upgraded, and only each key's last record is needed, run "
             + _command("topic enable-compaction", path),
         )
-    if pending := [f"{topic.name} ({topic.state})" for topic in topics if topic.state is not State.READY]:
+    if pending := [f"{topic.name} ({topic.state})" for topic in topics if topic.state is not TopicState.READY]:
         yield Finding(
             "topics-pending",
             Severity.NOTE,

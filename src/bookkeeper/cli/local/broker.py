@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from ... import open_namespace
 from ...broker import Broker, BrokerConfiguration
 from ...runtime.ports import HOST, free_port, is_free
-from ...streams.ledgers import replication_for
-from ...streams.opening import open_namespace
+from ...streams.internal import replication_for
 from ..session import connect
 from ..settings import Sources
 from . import tls as local_tls

@@ -44,9 +44,7 @@ from ...metadata.formats.backup import (
 )
 from ...metadata.walking import AT_ONCE, batches, concurrently
 from ...runtime import Runtime
-from ...streams.names.paths import IDENTIFIER
-from ...streams.topics.catalog import DIRECTORY
-from ...streams.topics.topic import OFFSETS_TOPIC, decode_topics
+from ...streams.internal import DIRECTORY, IDENTIFIER, OFFSETS_TOPIC, decode_topics
 from .namespaces import belongs_to, find_namespaces, read_namespace
 from .stream_copy import open_ledgers
 

@@ -31,15 +31,23 @@ from ...metadata.formats.backup import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
 from ...metadata.walking import AT_ONCE, concurrently, gather_bounded
-from ...streams.formats.binding import HEAD, Binding, decode_binding
-from ...streams.intents import INTENTS
-from ...streams.names.federation import PARTS
-from ...streams.names.namespaces import settings_path
-from ...streams.names.naming import is_reserved
-from ...streams.names.paths import IDENTIFIER, RENAMING, LogPaths
-from ...streams.publishing.marker import State, decode_marker
-from ...streams.publishing.staging import SINKS
-from ...streams.topics.topic import DIRECTORY, decode_topics
+from ...streams.internal import (
+    DIRECTORY,
+    HEAD,
+    IDENTIFIER,
+    INTENTS,
+    PARTS,
+    RENAMING,
+    SINKS,
+    Binding,
+    LogPaths,
+    PublishState,
+    decode_binding,
+    decode_marker,
+    decode_topics,
+    is_reserved,
+    settings_path,
+)
 from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
 ROUNDS = 5
@@ -276,7 +284,7 @@ class _NamespaceCopy:
 
 def _is_publishing(path: str, marker: Node) -> bool:
     try:
-        return decode_marker(marker.data, path).state is State.PUBLISHING
+        return decode_marker(marker.data, path).state is PublishState.PUBLISHING
     except StreamMetadataError:
         return False
 

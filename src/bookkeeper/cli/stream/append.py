@@ -15,14 +15,10 @@ from typing import Annotated
 
 import typer
 
+from ... import Namespace, StreamWriter
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
-from ...streams.dlsn import DLSN, position_text
-from ...streams.formats.keyed import Headers, encode_keyed
-from ...streams.formats.records import LARGEST_PAYLOAD
-from ...streams.formats.text import is_encoding
-from ...streams.namespace import Namespace
-from ...streams.writer import StreamWriter
+from ...streams.internal import DLSN, LARGEST_PAYLOAD, Headers, encode_keyed, is_encoding, position_text
 from ..append import BadInput, Input, LineSource, TextInput, line_sources
 from ..options import JsonOption, duration_option, grouped, pairs
 from ..output import EXIT_USAGE, activity, counted, fail, print_error, print_json, print_notice, text_of

@@ -8,11 +8,9 @@ from typing import Annotated
 
 import typer
 
+from ... import CheckedSegment, Maintained, Namespace, Orphans
 from ...runtime import Runtime
-from ...streams.maintenance import Maintained
-from ...streams.namespace import Namespace
-from ...streams.orphans import GRACE_SECONDS, Orphans
-from ...streams.reading.verify import CheckedSegment
+from ...streams.internal import GRACE_SECONDS
 from ..options import JsonOption, duration_option, grouped
 from ..output import (
     EXIT_ERROR,

@@ -9,14 +9,10 @@ from typing import Annotated, Any
 
 import typer
 
+from ... import Compacted, Namespace, open_namespace
 from ...errors import NamespaceNotBoundError
 from ...runtime import Runtime
-from ...streams.compaction.compactor import Compacted
-from ...streams.dlsn import DLSN
-from ...streams.errors import SegmentFormatError
-from ...streams.formats.segment import SegmentMetadata
-from ...streams.namespace import Namespace
-from ...streams.opening import open_namespace
+from ...streams.internal import DLSN, SegmentFormatError, SegmentMetadata
 from ..options import DEFAULT_NAMESPACE, NamespaceOption
 from ..output import EXIT_USAGE, activity, counted, execute, fail, print_notice
 from ..session import Access, open_session

@@ -8,16 +8,10 @@ from typing import Annotated
 
 import typer
 
+from ... import Compacted, Namespace, Retained, StreamInfo, StreamSchema
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.compaction.compactor import Compacted
-from ...streams.dlsn import DLSN, position_text
-from ...streams.formats.segment import SegmentMetadata
-from ...streams.namespace import Namespace, StreamInfo
-from ...streams.reading.segment_list import after
-from ...streams.retention.truncation import Retained
-from ...streams.rows.schema import StreamSchema
-from ...streams.stream import Stream
+from ...streams.internal import DLSN, SegmentMetadata, Stream, after, position_text
 from ..options import JsonOption, grouped
 from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table, sure
 from .common import (

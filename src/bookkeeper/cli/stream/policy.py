@@ -10,20 +10,22 @@ from typing import Annotated, Any
 
 import typer
 
+from ... import (
+    Codec,
+    CompactionPolicy,
+    Compression,
+    Namespace,
+    Replication,
+    RetentionMode,
+    RetentionPolicy,
+    StreamPolicy,
+    Visibility,
+    WritePolicy,
+)
 from ...client.placement.groups import ALL, BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.compaction_policy import CompactionPolicy
-from ...streams.formats.codec import Compression
-from ...streams.formats.keyed import Codec
-from ...streams.ledgers import Replication
-from ...streams.namespace import Namespace
-from ...streams.policy import Visibility, WritePolicy
-from ...streams.retention.choice import RetentionMode, RetentionPolicy
-from ...streams.retention.policies import LAST_GRACE, StreamPolicy, encode_policy
-from ...streams.stream import Stream
-from ...streams.topics import Topics
-from ...streams.topics.members import exclude_old_brokers
+from ...streams.internal import LAST_GRACE, Stream, Topics, encode_policy, exclude_old_brokers
 from ...units import parse_duration, parse_size
 from ..options import JsonOption, duration_option, grouped, size_option
 from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table

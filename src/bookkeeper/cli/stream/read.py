@@ -15,17 +15,11 @@ from typing import Annotated
 
 import typer
 
+from ... import EndOfStreamError, Namespace, Record, StreamReader
 from ...client.opening import Opening
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.dlsn import position_text
-from ...streams.errors import EndOfStreamError
-from ...streams.namespace import Namespace
-from ...streams.reading.reader import Record, StreamReader
-from ...streams.reading.records import DecodedRecord
-from ...streams.reading.starts import StartAt
-from ...streams.rows.values import to_json
-from ...streams.start_text import FORMS, Last, parse_start, resolved
+from ...streams.internal import FORMS, DecodedRecord, Last, StartAt, parse_start, position_text, resolved, to_json
 from ..options import grouped
 from ..output import EXIT_USAGE, activity, counted, fail, print_notice
 from ..session import stoppable

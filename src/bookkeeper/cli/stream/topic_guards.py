@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from ...streams.namespace import Namespace
-from ...streams.topics import TopicError, TopicExistsError, Topics
-from ...streams.topics.topic import OFFSETS_TOPIC, Origin
+from ... import Namespace
+from ...streams.internal import OFFSETS_TOPIC, Origin, TopicError, TopicExistsError, Topics
 
 
 async def refuse_topic(namespace: Namespace, name: str) -> None:

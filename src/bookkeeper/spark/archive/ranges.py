@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from ...streams.retention.offloaded import Offloaded
+from ...streams.internal import Offloaded
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,8 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
-from ...streams.rows.types import leaves
-from ...streams.topics.offsets import stream_offsets
+from ...streams.internal import leaves, stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import make_directory, open_files, publish, sync_file
 from ..session import namespace_session

@@ -22,14 +22,8 @@ from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.types import StructType
 
-from ...streams.errors import EpochConflictError
-from ...streams.namespace import Namespace
-from ...streams.publishing.marker import Marker, PublishKey, State
-from ...streams.rows.arrow import arrow_schema
-from ...streams.rows.schema import StreamSchema
-from ...streams.rows.types import DataType
-from ...streams.rows.vectors import arrow_type
-from ...streams.topics import Topics
+from ... import EpochConflictError, Namespace, PublishKey, StreamSchema
+from ...streams.internal import DataType, Marker, PublishState, Topics, arrow_schema, arrow_type
 from .. import zones
 from ..errors import JobError, OptionError, from_spark
 from ..files import locate
@@ -489,7 +483,7 @@ class Run:
     def _finish_publishing(self, sink: str) -> None:
         """Complete the sink's last commit if a crash of the Spark driver interrupted it."""
         marker = self._marker(sink)
-        if marker is not None and marker.state is State.PUBLISHING:
+        if marker is not None and marker.state is PublishState.PUBLISHING:
             key = PublishKey(sink, marker.epoch, marker.fingerprint, marker.query)
             with suppress(EpochConflictError):
                 self._call(

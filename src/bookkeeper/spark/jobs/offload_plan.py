@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ...streams.dlsn import DLSN
-from ...streams.formats.segment import SegmentMetadata, Truncation
-from ...streams.retention.choice import MIN_KEPT
-from ...streams.retention.offloaded import Offloaded
+from ...streams.internal import DLSN, MIN_KEPT, Offloaded, SegmentMetadata, Truncation
 
 
 class Deletion(NamedTuple):

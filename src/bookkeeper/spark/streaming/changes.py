@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from ...streams.reading.seek import RangePlanner
-from ...streams.rows.evolution import changes
-from ...streams.rows.schema import StreamSchema
-from ...streams.rows.types import struct_of
+from ... import StreamSchema
+from ...streams.internal import RangePlanner, changes, struct_of
 from ..errors import SourceChangedError, StreamLossError
 from .offsets import Offset
 from .stream_options import StreamOptions

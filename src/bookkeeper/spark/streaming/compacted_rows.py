@@ -13,14 +13,9 @@ from dataclasses import replace
 
 import pyarrow as pa
 
+from ... import CorruptEntryError, Namespace
 from ...errors import BKError, StreamNotFoundError
-from ...streams.dlsn import DLSN
-from ...streams.errors import CorruptEntryError
-from ...streams.formats.segment import SegmentMetadata
-from ...streams.names.windows import Focus
-from ...streams.namespace import Namespace
-from ...streams.reading.compacted import CompactedSegment
-from ...streams.stream import Stream
+from ...streams.internal import DLSN, CompactedSegment, Focus, SegmentMetadata, Stream
 from ..planning import EntryRange
 from ..reading import RangeReader, ReadStats
 from ..session import namespace_session

@@ -6,10 +6,9 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from ... import Namespace, StreamSchema
 from ...metadata.walking import gather_bounded
-from ...streams.namespace import Namespace
-from ...streams.rows.schema import StreamSchema
-from ...streams.topics import TopicNotFoundError, Topics
+from ...streams.internal import TopicNotFoundError, Topics
 from ..planning import AT_ONCE
 from .stream_options import StreamOptions, check_count
 

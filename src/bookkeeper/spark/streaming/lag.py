@@ -9,9 +9,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from ... import Namespace
 from ...errors import StreamNotFoundError
-from ...streams.dlsn import DLSN
-from ...streams.namespace import Namespace
+from ...streams.internal import DLSN
 from .offsets import STREAMS, Offset
 
 

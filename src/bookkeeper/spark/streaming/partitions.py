@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from pyspark.sql.datasource import InputPartition
 
 if TYPE_CHECKING:
-    from ...streams.formats.segment import SegmentMetadata
-    from ...streams.rows.schema import StreamSchema
+    from ... import StreamSchema
+    from ...streams.internal import SegmentMetadata
     from ..archive.ranges import ArchivedRange
     from ..bounds import Bounds
     from ..planning import EntryRange

@@ -8,9 +8,8 @@ from functools import cached_property
 import numpy as np
 import pyarrow as pa
 
-from ...streams.formats import buffers
-from ...streams.formats.columns import KeyedColumns, RecordColumns, split_keyed
-from ...streams.formats.keyed import KeyedRecord
+from ... import KeyedRecord
+from ...streams.internal import KeyedColumns, RecordColumns, buffers, split_keyed
 from .partitions import SegmentSlice
 from .subscription import topic_partition
 

@@ -20,8 +20,8 @@ from pyspark.sql.types import (
     TimestampType,
 )
 
-from ...streams.errors import CorruptEntryError
-from ...streams.formats.columns import HEADERS, decode_block_columns, decode_columns
+from ... import CorruptEntryError
+from ...streams.internal import HEADERS, decode_block_columns, decode_columns
 from ..errors import OptionError
 from ..options import check_columns
 from ..pieces import EntryRun

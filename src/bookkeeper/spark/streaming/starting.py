@@ -19,8 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from ...streams.dlsn import DLSN
-from ...streams.errors import SegmentFormatError
+from ...streams.internal import DLSN, SegmentFormatError
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 from ..option_table import OptionValues

@@ -6,11 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from ...streams.errors import SchemaError
-from ...streams.rows.evolution import changes, merge
-from ...streams.rows.schema import StreamSchema
-from ...streams.rows.types import DataType, leaves
-from ...streams.topics.topic import OFFSETS_TOPIC
+from ... import SchemaError, StreamSchema
+from ...streams.internal import OFFSETS_TOPIC, DataType, changes, leaves, merge
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import ReadOptions, check_columns, listed_columns

@@ -9,18 +9,21 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 
+from ... import EARLIEST, Namespace, Record, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
-from ...streams.dlsn import DLSN
-from ...streams.first_entry import verifiable
-from ...streams.formats.segment import SegmentMetadata, Survivors
-from ...streams.namespace import Namespace
-from ...streams.reading.history import History
-from ...streams.reading.ranges import SegmentRange, Snapshot
-from ...streams.reading.records import Record
-from ...streams.reading.seek import RangePlanner, find_time
-from ...streams.reading.starts import EARLIEST, SequenceId
-from ...streams.stream import Stream
-from ...streams.topics import Topics
+from ...streams.internal import (
+    DLSN,
+    History,
+    RangePlanner,
+    SegmentMetadata,
+    SegmentRange,
+    Snapshot,
+    Stream,
+    Survivors,
+    Topics,
+    find_time,
+    verifiable,
+)
 from ..archive.ranges import ArchivedRange, pack_archived
 from ..bounds import ALL
 from ..errors import OptionError

@@ -7,10 +7,9 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Any
 
+from ... import StreamInfo
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...streams.formats.segment import SegmentMetadata
-from ...streams.namespace import StreamInfo
-from ...streams.publishing.marker import Marker
+from ...streams.internal import Marker, SegmentMetadata
 from ..streaming.record_columns import LATEST_MS
 
 Row = dict[str, Any]

@@ -13,10 +13,10 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
+from ... import Namespace
 from ...client.client import BookKeeper
 from ...errors import NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
-from ...streams.namespace import Namespace
 from ..errors import plain_errors
 from ..planning import AT_ONCE, fits, selected_ids
 from ..session import Connected, namespace_session, session

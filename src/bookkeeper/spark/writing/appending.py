@@ -11,13 +11,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 
+from ... import Codec, Compression, Namespace, RecordTooLargeError, StreamWriter, WritePolicy
 from ...errors import BookKeeperError, NotOwnerError, StreamConflictError
-from ...streams.errors import RecordTooLargeError
-from ...streams.formats.codec import Compression
-from ...streams.formats.keyed import Codec
-from ...streams.namespace import Namespace
-from ...streams.policy import WritePolicy
-from ...streams.writer import StreamWriter
 from .record_encoder import RecordEncoder, make_keyed
 from .tasks import Batch, Rows, TaskResult, check_txids, refuse_missing, too_large
 

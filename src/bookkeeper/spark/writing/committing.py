@@ -20,17 +20,20 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
+from ... import EpochConflictError, Namespace, PublishKey, SegmentDraft, TxidOrderError
 from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError, StreamNotFoundError
-from ...streams.dlsn import DLSN
-from ...streams.errors import EpochConflictError, TxidOrderError
-from ...streams.names.naming import stream_name
-from ...streams.namespace import Namespace
-from ...streams.publishing.drafts import SegmentDraft
-from ...streams.publishing.marker import Decision, PublishKey, State, decide
-from ...streams.publishing.publisher import Publisher
-from ...streams.publishing.staging import run_path, sink_path
-from ...streams.rows.types import DataType
-from ...streams.stream import Stream
+from ...streams.internal import (
+    DLSN,
+    DataType,
+    Decision,
+    Publisher,
+    PublishState,
+    Stream,
+    decide,
+    run_path,
+    sink_path,
+    stream_name,
+)
 from ..errors import JobError
 from .merging import Drafts, merge_small
 from .record_encoder import check_schema, make_keyed
@@ -174,7 +177,7 @@ async def _publish_key(
     identity = Identity(fingerprint, sums, fingerprint is not None and batch.query is None, counts, origin)
     key = PublishKey(batch.sink, batch.epoch, str(identity), batch.query)
     marker = await namespace.last_published(batch.sink)
-    if marker is not None and marker.state is State.PUBLISHING:
+    if marker is not None and marker.state is PublishState.PUBLISHING:
         await Publisher(namespace.context).finish(batch.sink, attempt.lock_timeout)
         marker = await namespace.last_published(batch.sink)
     if marker is None or decide(marker, replace(key, fingerprint=None), reset=attempt.reset) is not Decision.DONE:

@@ -12,11 +12,9 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from ... import Namespace, SegmentDraft, WritePolicy
 from ...errors import BookKeeperError
-from ...streams.formats.segment import MAX_RECORDS
-from ...streams.namespace import Namespace
-from ...streams.policy import WritePolicy
-from ...streams.publishing.drafts import SegmentDraft
+from ...streams.internal import MAX_RECORDS
 from .sink_options import MergePolicy
 from .tasks import BEAT_SECONDS, ENTRY_BYTES
 

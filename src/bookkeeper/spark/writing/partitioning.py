@@ -13,11 +13,18 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from ...streams.formats import buffers
-from ...streams.namespace import Namespace
-from ...streams.rows.arrow import encode_rows
-from ...streams.topics import Topic, TopicExistsError, TopicNotFoundError, Topics
-from ...streams.topics.topic import Origin, State, check_topic_name
+from ... import Namespace
+from ...streams.internal import (
+    Origin,
+    Topic,
+    TopicExistsError,
+    TopicNotFoundError,
+    Topics,
+    TopicState,
+    buffers,
+    check_topic_name,
+    encode_rows,
+)
 from ..errors import OptionError
 from .record_fields import Column, Fields
 
@@ -110,7 +117,7 @@ class Partitioner:
         if listed is None and not self._only_topics:
             return None
         check_topic_name(name)
-        if listed is not None and listed.state is State.DELETING:
+        if listed is not None and listed.state is TopicState.DELETING:
             raise TopicNotFoundError(f"topic {name} is being deleted")
         topic = await topics.get(name)
         if topic is None and self._create and self._only_topics:

@@ -16,12 +16,8 @@ from itertools import repeat
 
 import numpy as np
 
-from ...streams.errors import SchemaError
-from ...streams.formats import buffers
-from ...streams.formats.columns import join_keyed
-from ...streams.formats.keyed import Codec, encode_keyed
-from ...streams.namespace import Namespace
-from ...streams.rows.types import DataType
+from ... import Codec, Namespace, SchemaError
+from ...streams.internal import DataType, buffers, encode_keyed, join_keyed
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .record_fields import Column, Fields

@@ -9,9 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from ...streams.formats.keyed import Headers
-from ...streams.rows.arrow import encode_rows
-from ...streams.rows.types import DataType
+from ...streams.internal import DataType, Headers, encode_rows
 from ..errors import OptionError
 from ..zones import instants
 from .sink_options import Layout

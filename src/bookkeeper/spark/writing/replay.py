@@ -23,11 +23,8 @@ from typing import NamedTuple
 import google_crc32c
 import numpy as np
 
-from ...streams.dlsn import DLSN
-from ...streams.errors import TruncatedError
-from ...streams.namespace import Namespace
-from ...streams.publishing.marker import Marker, State
-from ...streams.stream import Stream
+from ... import Namespace, TruncatedError
+from ...streams.internal import DLSN, Marker, PublishState, Stream
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +88,7 @@ class Identity:
 
 async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> str | None:
     """Describe how a sink's last committed batch differs from `batch`, or return None if `batch` is a replay of it."""
-    if marker.state is State.DONE:
+    if marker.state is PublishState.DONE:
         if others := sorted(set(batch.sums) - set(marker.streams)):
             return f"it had no rows for stream {others[0]}"
         for name in sorted(batch.sums):

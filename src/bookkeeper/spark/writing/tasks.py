@@ -20,18 +20,19 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ... import (
+    Compression,
+    Namespace,
+    RecordTooLargeError,
+    StagedSegment,
+    Staging,
+    StagingLostError,
+    TxidOrderError,
+    WritePolicy,
+)
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...runtime.tasks import TaskScope
-from ...streams.errors import RecordTooLargeError, StagingLostError, TxidOrderError
-from ...streams.formats.codec import Compression
-from ...streams.formats.records import END_TXID
-from ...streams.names.naming import stream_name
-from ...streams.namespace import Namespace
-from ...streams.policy import WritePolicy
-from ...streams.publishing.marker import Marker, State
-from ...streams.publishing.staged import StagedSegment, Staging
-from ...streams.publishing.staging import run_path, sink_path
-from ...streams.rows.types import DataType
+from ...streams.internal import END_TXID, DataType, Marker, PublishState, run_path, sink_path, stream_name
 from ..errors import OptionError
 from .bodies import bodies, can_encode_in_bulk
 from .record_encoder import RecordEncoder, Records
@@ -101,7 +102,7 @@ class TaskResult:
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
     """Return whether the sink has already committed this batch or a later one, so that tasks can skip writing."""
-    if marker is None or not batch.counted or marker.state is not State.DONE:
+    if marker is None or not batch.counted or marker.state is not PublishState.DONE:
         return False
     if batch.reset and (batch.query is None or batch.query != marker.query):
         return False

@@ -20,8 +20,8 @@ from pyspark import TaskContext
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
+from ... import Namespace
 from ...errors import BookKeeperError
-from ...streams.namespace import Namespace
 from .. import zones
 from ..compat import DataSourceStreamArrowWriter
 from ..errors import JobError, OptionError, plain_errors

@@ -24,7 +24,7 @@ from typing import Any
 
 from pyarrow import fs
 
-from ....streams.publishing.marker import Marker
+from ....streams.internal import Marker
 from ...errors import JobError
 from ...files import make_directory, publish, reach, sync_file
 from .identity import FileRecord, FileState

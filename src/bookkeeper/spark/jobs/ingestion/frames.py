@@ -13,8 +13,8 @@ from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_schema, from_arrow_type
 
-from ....streams.rows.arrow import arrow_schema
-from ....streams.rows.schema import StreamSchema
+from .... import StreamSchema
+from ....streams.internal import arrow_schema
 from ...errors import JobError
 from ..running import map_tasks, parallelism, task_rows
 from . import direct, native

@@ -11,9 +11,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql.pandas.types import from_arrow_type
 
-from ....streams.errors import SchemaError
-from ....streams.rows.evolution import merge
-from ....streams.rows.vectors import arrow_type
+from .... import SchemaError
+from ....streams.internal import arrow_type, merge
 from ...errors import OptionError
 from ...typed import stored_type
 

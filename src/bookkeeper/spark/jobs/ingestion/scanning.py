@@ -18,12 +18,12 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from ....streams.formats import buffers
-from ....streams.formats.text import (
+from ....streams.internal import (
     MAX_ROW_BYTES,
     NOT_UTF8,
     InputError,
     blocks,
+    buffers,
     decoded,
     is_utf8,
     lines,
