@@ -1,0 +1,1 @@
+"""A cluster with a long history, and the cost of every operation on it."""

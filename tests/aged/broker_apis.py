@@ -1,0 +1,158 @@
+"""The rows for the broker's APIs. Unless a row's case says otherwise, the broker has opened the partition before."""
+
+import asyncio
+import re
+
+from bookkeeper.broker.errors import Code
+from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
+
+from .cluster import BROKER
+from .history import PARTITIONS, SINKS, STREAMS
+from .rows import CLUSTER, Grows, Row
+
+ACLS = {"authorizer.class.name": "StandardAuthorizer", "super.users": "User:ANONYMOUS"}
+
+
+def topic_of(stream):
+    return stream.partition("/")[0]
+
+
+async def started(cluster, stream=""):
+    """Start a broker, and wait until it has loaded the groups and leads all partitions."""
+    await cluster.start_broker(**ACLS)
+    await cluster.kafka.retry(lambda: cluster.kafka.committed("old", "plain", 0))
+    await cluster.kafka.call(BROKER, "Metadata", topics=[{"name": name} for name in SINKS])
+    await asyncio.sleep(1)
+
+
+async def end_offset(cluster, stream):
+    return (await cluster.kafka.retry(lambda: cluster.kafka.list_offset(topic_of(stream), 0)))["offset"]
+
+
+async def opened(cluster, stream):
+    await started(cluster)
+    return await end_offset(cluster, stream) if stream else None
+
+
+async def request(cluster, name, body, refusal=None):
+    response = await cluster.kafka.call(BROKER, name, **body)
+    codes = {int(code) for code in re.findall(r"'error_code': (-?\d+)", str(response))}
+    assert codes - {0} == ({refusal} if refusal else set()), response
+    return response
+
+
+def api(name, body=None, case="", *, refusal=None, **options):
+    """Return the row of an API. `body` is the request, or a function of the topic and the result of `prepare`."""
+
+    def run(cluster, stream, prepared):
+        return request(cluster, name, body(topic_of(stream), prepared) if callable(body) else body or {}, refusal)
+
+    return Row(f"Kafka.{name}", run, case, **{"prepare": opened, "streams": STREAMS} | options)
+
+
+def general(name, body=None, case="", **options):
+    return api(name, body, case, **{"streams": CLUSTER} | options)
+
+
+def partition(topic, **fields):
+    """Return the `topics` of a request about one partition. Each API takes the fields that it knows."""
+    return {"topics": [{"name": topic, "topic": topic, "partitions": [fields], "partition_indexes": [0]}]}
+
+
+def produce(topic, _):
+    return produce_request(topic, 0, encode_batch([KafkaRecord(b"value", None if topic in SINKS else b"key")]))
+
+
+def fetch(topic, offset):
+    return partition(topic, fetch_offset=offset, partition_max_bytes=200)
+
+
+def log_dirs(topic, _):
+    return {"topics": [{"topic": topic, "partitions": [0]}]}
+
+
+async def sized(cluster, stream):
+    await opened(cluster, stream)
+    await request(cluster, "DescribeLogDirs", log_dirs(topic_of(stream), None))
+
+
+async def sized_then_idle(cluster, stream):
+    await sized(cluster, stream)
+    await asyncio.sleep(400)
+    assert not cluster.broker.partitions.open
+
+
+async def newest_time(cluster, stream):
+    await opened(cluster, stream)
+    return (await cluster.ns.last(stream)).txid
+
+
+def configs(topic, _):
+    change = {"name": "segment.ms", "value": "86400000"}
+    keep = [{"name": "cleanup.policy", "value": "compact"}] * (topic == "table")
+    return {"resources": [{"resource_type": 2, "resource_name": topic, "configs": [change, *keep]}]}
+
+
+JOIN = {"group_id": "old", "session_timeout_ms": 30_000, "rebalance_timeout_ms": 30_000, "protocol_type": "consumer"}
+JOIN |= {"protocols": [{"name": "range", "metadata": b""}], "group_instance_id": "member"}
+
+
+async def joined(cluster, _):
+    await started(cluster)
+    member = await request(cluster, "JoinGroup", JOIN)
+    identity = {"member_id": member["member_id"], "group_instance_id": "member"}
+    return {"group_id": "old", "generation_id": member["generation_id"], "members": [identity], **identity}
+
+
+ACL = {"resource_type": 2, "resource_name": "plain", "resource_pattern_type": 3, "principal": "User:a", "host": "*"}
+ACL |= {"operation": 3, "permission_type": 3}
+ANY_ACL = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, "permission_type": 1}
+ANY_ACL |= dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
+USER = {"name": "a", "mechanism": 1, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(32)}
+
+BROKER_ROWS = [
+    Row("Broker.start", lambda cluster, *_: started(cluster), streams=CLUSTER),
+    Row("Broker.start", lambda *_: asyncio.sleep(590), "ten idle minutes", prepare=opened, streams=CLUSTER),
+    api("Produce", produce),
+    api("Produce", produce, "after a takeover", prepare=started),
+    api("Fetch", lambda topic, end: fetch(topic, end - 1), "the newest"),
+    api("Fetch", lambda topic, _: fetch(topic, 5), "old records"),
+    api("ListOffsets", lambda topic, _: partition(topic, timestamp=-1), "after a takeover", prepare=started),
+    api("ListOffsets", lambda topic, _: partition(topic, timestamp=-1), "latest"),
+    api("ListOffsets", lambda topic, _: partition(topic, timestamp=-2), "earliest"),
+    api("ListOffsets", lambda topic, time_ms: partition(topic, timestamp=time_ms), "by time", prepare=newest_time),
+    api("OffsetForLeaderEpoch", lambda topic, _: partition(topic, leader_epoch=0)),
+    api("DescribeLogDirs", log_dirs, "first"),
+    api("DescribeLogDirs", log_dirs, "repeated", prepare=sized),
+    api("DescribeLogDirs", log_dirs, "repeated when idle", prepare=sized_then_idle),
+    api("DeleteRecords", lambda topic, _: partition(topic, offset=15), streams=("plain/0", "archive/0", *SINKS)),
+    api("DeleteTopics", lambda topic, _: {"topic_names": [topic]}, grows=Grows("it deletes every ledger", 10)),
+    api("CreatePartitions", lambda topic, _: {"topics": [{"name": topic, "count": 2}]}, streams=PARTITIONS),
+    api("DescribeConfigs", configs),
+    api("AlterConfigs", configs),
+    api("IncrementalAlterConfigs", configs),
+    api("AlterPartitionReassignments", lambda topic, _: partition(topic, replicas=[1])),
+    api("OffsetCommit", lambda topic, end: partition(topic, committed_offset=end) | {"group_id": "old"}),
+    api("OffsetFetch", lambda topic, _: partition(topic) | {"group_id": "old"}),
+    api("OffsetDelete", lambda topic, _: partition(topic) | {"group_id": "old"}),
+    general("Metadata", {"topics": None}),
+    general("CreateTopics", {"topics": [{"name": "new", "num_partitions": 1, "replication_factor": -1}]}),
+    general("InitProducerId", {"transactional_id": None}),
+    general("ListPartitionReassignments", {"topics": None}),
+    general("ApiVersions", {"client_software_name": "test", "client_software_version": "1"}),
+    general("DescribeCluster"),
+    general("SaslHandshake", {"mechanism": "PLAIN"}, refusal=Code.ILLEGAL_SASL_STATE),
+    general("SaslAuthenticate", refusal=Code.ILLEGAL_SASL_STATE),
+    general("ConsumerGroupHeartbeat", refusal=Code.UNSUPPORTED_VERSION),
+    general("CreateAcls", {"creations": [ACL]}),
+    general("DescribeAcls", ANY_ACL),
+    general("DeleteAcls", {"filters": [ANY_ACL]}),
+    general("DescribeUserScramCredentials", {"users": None}),
+    general("AlterUserScramCredentials", {"upsertions": [USER]}),
+    general("FindCoordinator", {"key": "old"}),
+    general("JoinGroup", JOIN),
+    *(general(name, lambda _, member: member, prepare=joined) for name in ("SyncGroup", "Heartbeat", "LeaveGroup")),
+    general("ListGroups"),
+    general("DescribeGroups", {"groups": ["old", "recent"]}),
+    general("DeleteGroups", {"groups_names": ["old"]}),
+]

@@ -1,0 +1,75 @@
+"""The generator stores what the product would have written."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from bookkeeper.simulation.workloads.broker.client import encode_batch
+
+from . import direct
+from .cluster import Cluster, State
+from .history import BATCH_MS, DAY_MS, create_streams, publish_batch, topic_batch
+
+SEGMENTS = 2
+
+
+async def stored(cluster, name):
+    """Return each completed segment with its ledger's metadata and entries, without random values and ledger ids."""
+    found = []
+    for segment in (await cluster.ns.info(name)).segments:
+        if segment.completed:
+            async with await cluster.ns.context.ledgers.open(segment.stored_ledger_id) as reader:
+                entries = [bytes(entry.data) async for entry in reader.entries(0)]
+            ledger = await cluster.ns.client.get_ledger_metadata(segment.stored_ledger_id)
+            marks = {key: value[:-16] for key, value in ledger.custom_metadata.items()}
+            shape = replace(
+                ledger, ledger_id=0, ctime=0, ensembles={0: sorted(ledger.ensembles[0])}, custom_metadata=marks
+            )
+            found.append((replace(segment, ledger_id=0, completed_ms=segment.completed_ms // 1000), shape, entries))
+    return found
+
+
+@pytest.fixture
+def empty():
+    with Cluster(State()) as cluster:
+        cluster.run(create_streams(cluster.ns))
+        return cluster.save(later_ms=1000)
+
+
+def a_day_later(state):
+    return Cluster(replace(state, elapsed_ms=state.elapsed_ms + DAY_MS))
+
+
+def test_topic_segments_equal_those_of_a_broker(empty):
+    batches = []
+
+    async def produce(cluster):
+        await cluster.start_broker()
+        for roll in range(SEGMENTS):
+            batches.append(topic_batch(roll, cluster.runtime.wall_ms()))
+            await cluster.kafka.retry(lambda: cluster.kafka.produce("plain", 0, encode_batch(batches[-1])))
+            await asyncio.sleep(direct.ROLL_MS / 1000 + 1)
+        return await stored(cluster, "plain/0")
+
+    with Cluster(empty) as cluster:
+        written = cluster.run(produce(cluster))
+    with a_day_later(empty) as cluster:
+        cluster.run(direct.produce(cluster, "plain/0", batches))
+        assert cluster.run(stored(cluster, "plain/0")) == written
+    assert len(written) == SEGMENTS
+
+
+def test_batches_equal_those_of_a_sink(empty):
+    async def publish(cluster):
+        for epoch in range(SEGMENTS):
+            await publish_batch(cluster.ns, "unmerged", epoch)
+            await asyncio.sleep(BATCH_MS / 1000)
+        return await stored(cluster, "unmerged")
+
+    with Cluster(empty) as cluster:
+        written = cluster.run(publish(cluster))
+    with a_day_later(empty) as cluster:
+        cluster.run(direct.publish(cluster, "unmerged", [segment.first_txid for segment, *_ in written]))
+        assert cluster.run(stored(cluster, "unmerged")) == written
+    assert len(written) == SEGMENTS
