@@ -300,10 +300,8 @@ def reader_lac_falls(monkeypatch: pytest.MonkeyPatch) -> None:
 def damaged_entries_are_given_to_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     """RI-12: digests are checked (MU-29)."""
     for kind in Digest.__subclasses__():
-        monkeypatch.setattr(kind, "sum", lambda self, data: self._field.unpack(bytes(self._field.size))[0])
-        monkeypatch.setattr(
-            kind, "sum_pieces", lambda self, header, data: self._field.unpack(bytes(self._field.size))[0]
-        )
+        monkeypatch.setattr(kind, "sum", lambda self, data: self.field.unpack(bytes(self.size))[0])
+        monkeypatch.setattr(kind, "sum_pieces", lambda self, header, data: self.field.unpack(bytes(self.size))[0])
 
 
 @mutation(Seeds(programs={"writers": 2, "browsers": 3}), stage=Stage.RARE)

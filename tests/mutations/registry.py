@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from bookkeeper.client.adds.encoding import add_encoder
+
 from .searches import Search
 
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -42,9 +44,13 @@ class Mutation:
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Patch the code for the duration of the block."""
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            self.patch(monkeypatch)
-            yield
+        add_encoder.cache_clear()  # an encoder keeps the methods that its digest had when it was made
+        try:
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                self.patch(monkeypatch)
+                yield
+        finally:
+            add_encoder.cache_clear()
 
 
 _registered: dict[str, Mutation] = {}
