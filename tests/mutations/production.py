@@ -1,15 +1,15 @@
 """Mutations that show only with default settings, well-filled disks, lasting faults or an operator."""
 
 from bookkeeper.autorecovery.space import Space
-from bookkeeper.bookie.repair import unnoticed
 from bookkeeper.bookie.repair.log_checks import LogChecks
+from bookkeeper.bookie.repair.unnoticed import UnnoticedGaps
 from bookkeeper.bookie.returned_disks import TakeBacks
 from bookkeeper.bookie.storage.storage import LedgerStorage
 from bookkeeper.simulation.faults.lasting import BAD_SECTOR, BOOKIE_AWAY, DISK_AWAY, MACHINE_DIES
 from bookkeeper.simulation.workloads.production.configuration import MOVE_PARTLY
 from tests.support.substitutes import substitute_regardless
 
-from .registry import mutation, returning
+from .registry import mutation
 from .searches import Seeds
 
 
@@ -41,4 +41,4 @@ def unreadable_entries_are_not_reported(monkeypatch):
 
 @mutation(runs_with(BOOKIE_AWAY, violation="cannot serve"))
 def only_writers_mark_missed_entries(monkeypatch):
-    monkeypatch.setattr(unnoticed, "_is_needed", returning(False))
+    monkeypatch.setattr(UnnoticedGaps, "start", lambda *_: None)

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from bookkeeper.autorecovery.standing import Standing
+from bookkeeper.bookie.repair import unnoticed
+from bookkeeper.bookie.storage import reader
 
 from .healing import bad_copies, close, healers
 from .scenario import play
@@ -41,4 +43,26 @@ def test_a_gap_is_filled_although_the_mark_has_the_bookies_former_id(repairer, c
             assert not await op.marked()
             assert not await bad_copies(s, op.bk, writer.id)
 
+    play(scenario)
+
+
+@pytest.mark.parametrize("autorecovery", [True, False])
+def test_a_gap_within_a_fragment_is_found_without_a_mark(autorecovery, monkeypatch):
+    async def scenario(s):
+        op = await Operator.of(s)
+        await op.do(op.marks.disable())
+        writer, bookie = await ledger_with_gap(s, op)
+        await close(s, writer)
+        await asyncio.sleep(10)
+        await op.do((await op.do(op.marks.acquire(writer.id, with_mark=True))).mark_replicated())
+        missing = (await op.do(op.bk.list_entries_of(writer.id, bookie))).missing(range(20))
+        assert 0 < missing[0] <= missing[-1] < 19
+        await op.do(op.marks.enable())
+        if autorecovery:
+            await healers(s, "h", **DEFAULTS)
+        await asyncio.sleep(300)
+        assert (await bad_copies(s, op.bk, writer.id), await op.marked()) == ([], [])
+
+    monkeypatch.setattr(unnoticed, "INTERVAL_SECONDS", 100.0)
+    monkeypatch.setattr(reader, "SEARCH_STEP", 3)
     play(scenario)

@@ -70,7 +70,7 @@ from .repair.scrubber import Scrubber, scrubbing_enabled
 from .repair.status import announce_refill
 from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
-from .repair.unnoticed import mark_unnoticed_gaps
+from .repair.unnoticed import UnnoticedGaps
 from .returned_disks import ReturnedDisks, TakeBacks
 from .server.connection import Connection
 from .server.service import RequestService
@@ -508,7 +508,7 @@ class Bookie:
         missed = MissedEntries(self._runtime, self._config, parts, self._open_peers)
         parts.scope.spawn(missed.run(), name="missed entries")
         if self._open_peers is not None:
-            parts.scope.spawn(mark_unnoticed_gaps(self._runtime, parts), name="unnoticed gaps")
+            UnnoticedGaps(self._runtime, parts).start(parts.scope)
             work = run_refill(
                 self._runtime,
                 self._config,

@@ -3,21 +3,27 @@
 A writer marks nothing if it replaces a failed bookie, or if it ends before it notices the failure. The bookie then
 lacks the end of a fragment. The auditor checks those ends, but it is off by default. Without it, each bookie checks its
 own, and marks the ledgers for `missed`.
+
+A gap can also lie within a fragment: recovery writes only the last entries again, and Java's writers never mark. No
+sample finds that, so every bookie compares its index with the metadata, whether or not there is an auditor.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
+from itertools import islice
 
-from ...errors import BookKeeperError, LimboError
+from ...errors import BookKeeperError, CorruptMetadata, CorruptStorageError, LimboError, NoSuchLedger
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.lost_entries import lost_entries
 from ...metadata.restores import RestoreRecords
 from ...metadata.walking import records
-from ...runtime import Runtime, guarded
+from ...runtime import Runtime, TaskScope, guarded
 from ...runtime.waiting.rate_limit import RateLimit
+from ...types import BookieId
 from ..parts import Parts
 from . import assignment
 
@@ -28,47 +34,98 @@ POLL_SECONDS = 50.0
 
 INTERVAL_SECONDS = 86400.0
 LEDGERS_PER_SECOND = 1000
+ENTRIES_PER_SECOND = 50_000
+ENTRIES_IN_A_TURN = 1000
 
 
-async def mark_unnoticed_gaps(runtime: Runtime, parts: Parts) -> None:
-    """Check all ledgers after each registration and once a day, until cancelled."""
-    registrations, due = 0, 0.0
-    while True:
-        await asyncio.sleep(POLL_SECONDS)
-        if (latest := parts.state.registrations) == registrations and runtime.now() < due:
-            continue
-        with guarded("checking for missed entries"):
-            try:
-                if await _is_needed(parts):
-                    await _check_all(runtime, parts)
-                    registrations, due = latest, runtime.now() + INTERVAL_SECONDS
-            except (BookKeeperError, OSError) as error:
-                log.info("cannot check for missed entries, will retry: %s", error)
+class UnnoticedGaps:
+    """Marks the ledgers in which this bookie lacks entries."""
 
+    def __init__(self, runtime: Runtime, parts: Parts) -> None:
+        self._runtime, self._parts, self._storage = runtime, parts, parts.storage
+        self._own = parts.identity.bookie_id
+        self._ledger_pace = RateLimit(runtime, LEDGERS_PER_SECOND)
+        self._entry_pace = RateLimit(runtime, ENTRIES_PER_SECOND)
+        self._complete: set[int] = set()  # closed ledgers, which need no second comparison
 
-async def _is_needed(parts: Parts) -> bool:
-    """False while an auditor or a refill does this work, and while a restored store may have outdated records."""
-    driver = parts.driver
-    if await driver.auditor.current() is not None or await parts.storage.needs_integrity_check():
+    def start(self, scope: TaskScope) -> None:
+        """Check after each registration and once a day. The comparison can take hours, so it has its own task."""
+        scope.spawn(self._repeat(self._check_ends), name="check of fragment ends")
+        scope.spawn(self._repeat(self._compare_all), name="check for gaps")
+
+    async def _repeat(self, check: Callable[[], Awaitable[bool]]) -> None:
+        registrations, due = 0, 0.0
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            if (latest := self._parts.state.registrations) == registrations and self._runtime.now() < due:
+                continue
+            with guarded("checking for missed entries"):
+                try:
+                    if await check():
+                        registrations, due = latest, self._runtime.now() + INTERVAL_SECONDS
+                except (BookKeeperError, OSError) as error:
+                    log.info("cannot check for missed entries, will retry: %s", error)
+
+    async def _must_wait(self) -> bool:
+        """True while a refill does this work, and while a restored store may have outdated records."""
+        driver = self._parts.driver
+        if await self._storage.needs_integrity_check():
+            return True
+        return await RestoreRecords(driver, await driver.admin.instance_id()).hold() is not None
+
+    async def _check_ends(self) -> bool:
+        """Check the ends of the fragments of all ledgers. Returns False if this is not the time for it."""
+        if await self._parts.driver.auditor.current() is not None or await self._must_wait():
+            return False
+        async with aclosing(records(self._parts.driver.ledgers)) as found:
+            async for ledger_id, record in found:
+                await self._ledger_pace.take(1)
+                with suppress(LimboError):  # the refill restores this ledger
+                    if isinstance(record, LedgerMetadata) and await self._lacks_any(record, _ends(record, self._own)):
+                        await self._mark(ledger_id)
+        return True
+
+    async def _compare_all(self) -> bool:
+        """Compare the stored ledgers with their metadata, newest first. Returns False as `_check_ends` does."""
+        if await self._must_wait():
+            return False
+        self._complete = set(filter(self._storage.ledger_exists, self._complete))
+        for ledger_id in sorted(set(self._storage.ledgers()) - self._complete, reverse=True):
+            await self._ledger_pace.take(1)
+            with suppress(NoSuchLedger, CorruptMetadata, LimboError, CorruptStorageError):
+                record = (await self._parts.driver.ledgers.read(ledger_id)).value
+                if await self._has_gap(record):
+                    await self._mark(ledger_id)
+                elif record.closed:
+                    self._complete.add(ledger_id)
+        return True
+
+    async def _has_gap(self, record: LedgerMetadata) -> bool:
+        first, end = 0, assignment.end_id(record) if assignment.has_bookie(record, self._own) else 0
+        while first < end:
+            indexed, after = await self._storage.indexed_entries(record.ledger_id, first)
+            expected = assignment.assigned(record, self._own, first, after or end)
+            while part := list(islice(expected, ENTRIES_IN_A_TURN)):
+                await self._entry_pace.take(len(part))
+                if await self._lacks_any(record, [each for each in part if each not in indexed]):
+                    return True
+            first = after or end
         return False
-    return await RestoreRecords(driver, await driver.admin.instance_id()).hold() is None
+
+    async def _lacks_any(self, record: LedgerMetadata, entry_ids: Collection[int]) -> bool:
+        given_up = (entry_ids and lost_entries(record)) or ()
+        try:
+            for entry_id in entry_ids:
+                if entry_id not in given_up and not await self._storage.entry_exists(record.ledger_id, entry_id):
+                    return True
+        except CorruptStorageError:  # the index has lost it
+            return True
+        return False
+
+    async def _mark(self, ledger_id: int) -> None:
+        log.warning("ledger %d lacks entries on this bookie, and is marked as under-replicated", ledger_id)
+        await self._parts.driver.underreplication.mark(ledger_id, [self._own])
 
 
-async def _check_all(runtime: Runtime, parts: Parts) -> None:
-    own, pace = parts.identity.bookie_id, RateLimit(runtime, LEDGERS_PER_SECOND)
-    async with aclosing(records(parts.driver.ledgers)) as found:
-        async for ledger_id, record in found:
-            await pace.take(1)
-            if isinstance(record, LedgerMetadata) and await _lacks_an_end(parts, record):
-                log.warning("ledger %d lacks entries on this bookie, and is marked as under-replicated", ledger_id)
-                await parts.driver.underreplication.mark(ledger_id, [own])
-
-
-async def _lacks_an_end(parts: Parts, record: LedgerMetadata) -> bool:
-    given_up = lost_entries(record) or ()
-    with suppress(LimboError):  # the refill restores this ledger
-        for stripe in assignment.stripes(record, parts.identity.bookie_id):
-            is_needed = stripe and stripe[-1] not in given_up
-            if is_needed and not await parts.storage.entry_exists(record.ledger_id, stripe[-1]):
-                return True
-    return False
+def _ends(record: LedgerMetadata, bookie_id: BookieId) -> list[int]:
+    return [stripe[-1] for stripe in assignment.stripes(record, bookie_id) if stripe]

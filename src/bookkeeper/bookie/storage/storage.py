@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import chain
 from typing import TypeVar
 
@@ -398,6 +398,10 @@ class LedgerStorage:
         """The ids of a ledger's stored entries, ascending. Unlike `list_entries`, this also works in limbo, where the
         list may be incomplete. Raises `NoLedgerError`."""
         return await self._with_repair(lambda: self._of(ledger_id).reads.held_entries(ledger_id))
+
+    async def indexed_entries(self, ledger_id: int, first: int) -> tuple[Collection[int], int | None]:
+        """Some of a ledger's flushed entry ids from `first` on, and the id at which to continue (None at the end)."""
+        return await self._of(ledger_id).reads.entries_in(ledger_id, first, lambda _: True)
 
     async def entry_exists(self, ledger_id: int, entry_id: int) -> bool:
         return await self._of(ledger_id).reads.entry_exists(ledger_id, entry_id)
