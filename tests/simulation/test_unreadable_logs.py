@@ -9,8 +9,10 @@ import pytest
 from bookkeeper.bookie.repair.log_checks import LogChecks
 from bookkeeper.bookie.repair.validation import ids_only
 from bookkeeper.bookie.storage.entry_log.format import HEADER_SIZE
+from bookkeeper.bookie.storage.index_files.catalog import CATALOG
 from bookkeeper.doctor.findings import examine
 from bookkeeper.doctor.look import look
+from bookkeeper.errors import NoEntryError
 from bookkeeper.simulation.world import disk as disk_module
 
 from .healing import close
@@ -223,5 +225,31 @@ def test_logs_that_were_deleted_on_purpose_are_no_loss(engine, record, searches)
         await restart(s)
         assert len(searches) == (record != "current")
         assert "entries-damaged" not in await findings(s, bk)
+
+    play(scenario, settings=settings(engine))
+
+
+@pytest.mark.parametrize(
+    ("engine", "lost"), [(ENGINES[0], ["ledgers", "locations"]), (ENGINES[1], [CATALOG, "0"]), (ENGINES[1], ["0"])]
+)
+@pytest.mark.parametrize("place", ["header", "records", "end"])
+def test_a_lost_index_is_rebuilt_despite_a_bad_sector(bad_sectors, engine, lost, place):
+    async def scenario(s):
+        await fill(s, restarts=True)
+        inode = list(logs(s).values())[2]
+        offset = {"header": 0, "records": HEADER_SIZE + 300, "end": len(inode.seen) - 10}[place]
+        bad_sectors[id(inode)] = range(offset, offset + 10)
+        files = s.cluster.client_runtime("b1").files
+        for name in lost:
+            files.remove_tree(f"/ledgers/current/{name}")
+        files.fsync_dir("/ledgers/current")
+        s.cluster.machine("b1").kill()
+        assert await s.cluster.start_bookie("b1")
+        await asyncio.sleep(180)
+        for ledger_id in range(LEDGERS):
+            for entry_id in range(ENTRIES):
+                assert await read(s, (ledger_id, entry_id))
+            with pytest.raises(NoEntryError):
+                await read(s, (ledger_id, ENTRIES))
 
     play(scenario, settings=settings(engine))

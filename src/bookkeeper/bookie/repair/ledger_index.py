@@ -30,7 +30,8 @@ from ..file_names import LEDGERS, current, journal_ids, journal_name, log_name
 from ..journal.format import EXPLICIT_LAC, LEDGER_KEY
 from ..journal.journal import LARGEST_ENTRY
 from ..journal.scan import JournalScan, read_header
-from ..storage.entry_log.reader import LogScan
+from ..storage.entry_log.reader import LogRecord
+from ..storage.entry_log.rebuilding import log_records
 from ..storage.entry_log.writer import list_logs
 from ..storage.index import ledger_data, ledgers
 from ..storage.index.ledger_data import LedgerData
@@ -80,27 +81,23 @@ def _add_journal(runtime: Runtime, path: str, journal_id: int, found: Found) -> 
             runtime.give_way()
 
 
-def scan_logs(runtime: Runtime, logs_path: str, found: Found, progress: Progress) -> None:
+def scan_logs(runtime: Runtime, logs_path: str, found: Found, progress: Progress, *, accept_loss: bool = False) -> None:
     """Add the ledgers that have entries in a directory's logs to `found`. Blocks.
 
-    Raises `OSError`, or `CorruptStorageError` if synced records of a log cannot be read.
+    Raises `OSError`, or `CorruptStorageError` if synced records of a log cannot be read, because some ledgers in it
+    might stay unfenced. A caller that fences all ledgers of the metadata can `accept_loss`.
     """
     greatest: dict[int, int] = {}
     for log_id in list_logs(runtime.files, logs_path):
-        path = f"{logs_path}/{log_name(log_id)}"
-        progress(path)
-        with runtime.files.open(path) as file:
-            scan = LogScan(file, log_id)
-            _add_log(scan, found, greatest, runtime.give_way)
-            if scan.damaged:
-                raise CorruptStorageError(
-                    f"{path} cannot be read to its end, so some ledgers in it might stay unfenced: if other bookies "
-                    "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"
-                )
+        progress(path := f"{logs_path}/{log_name(log_id)}")
+        records = log_records(runtime.files, path, log_id, synced=False, accept_loss=accept_loss)
+        _add_log(records, found, greatest, runtime.give_way)
 
 
-def _add_log(scan: LogScan, found: Found, greatest: dict[int, int], give_way: Callable[[], None]) -> None:
-    for number, record in enumerate(scan.records()):
+def _add_log(
+    records: Iterable[LogRecord], found: Found, greatest: dict[int, int], give_way: Callable[[], None]
+) -> None:
+    for number, record in enumerate(records):
         ledger_id, entry_id = record.ledger_id, record.entry_id
         data = found.setdefault(ledger_id, LedgerData(fenced=True))
         if entry_id <= greatest.get(ledger_id, -1):  # a rewritten entry, or one moved by compaction

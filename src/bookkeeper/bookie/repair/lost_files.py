@@ -73,7 +73,8 @@ def reconcile_indexes(
 
     Garbage collection would delete logs without an index, and they may hold the last copy of an entry. An index without
     logs would make lost entries look present. An index is also rebuilt if it and its logs are on different disks and
-    one was reverted to a snapshot (`rolled_back`). Raises `CorruptStorageError`, `OSError`.
+    one was reverted to a snapshot (`rolled_back`). What cannot be read of a log counts as lost too, because all ledgers
+    are about to be checked. Raises `CorruptStorageError`, `OSError`.
     """
     files = runtime.files
     if choose_engine(files, config).chosen != DB:
@@ -91,10 +92,10 @@ def reconcile_indexes(
         found: ledger_index.Found = {}
         if index in map(current, damaged) or (has_logs and (outdated or not (has_ledgers and has_locations))):
             log.warning("the index in %s is missing or outdated; rebuilding it from the logs in %s", index, logs)
-            ledger_index.scan_logs(runtime, logs, found, lambda path: log.info("reading %s", path))
+            ledger_index.scan_logs(runtime, logs, found, lambda path: log.info("reading %s", path), accept_loss=True)
             ledger_index.write_index(runtime, index, options.ledgers, found, limbo=False, flags=0)
         if has_logs != has_locations or (has_logs and outdated):
-            rebuild_locations(runtime, index, logs, options.locations, found)
+            rebuild_locations(runtime, index, logs, options.locations, found, accept_loss=True)
 
 
 def _is_blank(files: Files, path: str) -> bool:

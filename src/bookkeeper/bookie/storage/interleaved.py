@@ -6,15 +6,19 @@ in Python; they differ only in the setting that sizes the buffer. All ledger dir
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 from ...config import ServerConfiguration
+from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
 from ..file_names import current, mark_name
 from .compaction import measure
 from .db_storage import directory_options, memory_budget
 from .entry_log import format as log_format
 from .entry_log.directories import LogDirectories
+from .entry_log.rebuilding import log_records
 from .flusher import DirectoryOptions, Layout
 from .index import ledger_data
 from .index.api import IndexDamagedError
@@ -87,7 +91,8 @@ def open_file_index(runtime: Runtime, config: ServerConfiguration, *, inspect: b
     after_java = any(len(mark) <= JAVA_MARK_SIZE for mark in _marks(files, config))
     catalog = Catalog(runtime, options.directories, config.pageSize, create=not inspect)
     table = FileTable(runtime, options, catalog)
-    return FileIndex(table, trust_catalog=catalog.existed and not after_java, inspect=inspect)
+    trusted, lost = catalog.existed and not after_java, not catalog.existed and not after_java
+    return FileIndex(table, trust_catalog=trusted, inspect=inspect, reconciled=lost)
 
 
 def _open_file_limit(config: ServerConfiguration, descriptors: int) -> int:
@@ -131,7 +136,7 @@ def reconcile(runtime: Runtime, config: ServerConfiguration, progress: Progress)
         if not table.catalog.existed:
             fenced = ledger_data.encode(ledger_data.LedgerData(fenced=True))
             for log_id in (log_id for log_id, size in logs.items() if size > log_format.HEADER_SIZE):
-                for ledger_id in measure(runtime.files, table.options.logs.path(log_id), log_id, runtime.give_way):
+                for ledger_id in _ledgers_in(runtime, table.options.logs.path(log_id), log_id):
                     table.ledgers.setdefault(ledger_id, FileState(fenced, None))
             table.damaged.update(table.ledgers)
         for ledger_id in table.ledgers:
@@ -144,3 +149,10 @@ def reconcile(runtime: Runtime, config: ServerConfiguration, progress: Progress)
         index.sync()
     finally:
         index.close()
+
+
+def _ledgers_in(runtime: Runtime, path: str, log_id: int) -> Collection[int]:
+    """The ledgers that have records in the readable part of an entry log."""
+    with suppress(CorruptStorageError, OSError):
+        return measure(runtime.files, path, log_id, runtime.give_way)
+    return {each.ledger_id for each in log_records(runtime.files, path, log_id, synced=False, accept_loss=True)}

@@ -3,9 +3,9 @@
 The logs hold every flushed entry, and replay restores the rest afterwards. For each ledger in the `ledgers` database,
 an entry's last copy in the logs wins, because compaction and repeated adds only write to newer logs.
 
-The rebuild fails if synced records of a log cannot be read, because the index would report them as absent. Records
-beyond a log's extent are ignored. An unsealed log without an extent may end in a torn write. A torn copy can then be
-indexed, and is caught by its digest.
+The rebuild fails if synced records of a log cannot be read, because the index would report them as absent. A caller
+that puts the ledgers in limbo can `accept_loss`. Records beyond a log's extent are ignored. An unsealed log without an
+extent may end in a torn write. A torn copy can then be indexed, and is caught by its digest.
 
 The new index is built in `locations.new`, and renamed to `locations.ready` once it is durable. It then replaces the old
 one, which is kept as `locations.damaged`. The next start completes an interrupted replacement.
@@ -16,14 +16,15 @@ A damaged `ledgers` database counts as data loss, because it is the only record 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
 from ....errors import CorruptStorageError
 from ....runtime import KeyValueStore, Runtime
 from ...file_names import LOCATIONS, log_name
-from ..entry_log.reader import LogScan
+from ..entry_log.reader import LogRecord
+from ..entry_log.rebuilding import log_records
 from ..entry_log.writer import list_logs
 from ..packing import INDEX_CHUNK
 from .locations import LocationIndex
@@ -61,14 +62,21 @@ def rebuild_locations(
     options: Mapping[str, Any],
     ledgers: Collection[int],
     progress: Callable[[str], None] = lambda _: None,
+    *,
+    accept_loss: bool = False,
 ) -> int:
     """Rebuild the location index from the entry logs, damaged or not. Returns the number of records indexed. Blocks.
 
     `progress` is called with the path of each log. The bookie must be stopped. Raises like `open_locations`.
     """
     index = LocationIndex(create_replacement(runtime, f"{index_path}/{LOCATIONS}", options))
+    count = 0
     try:
-        count = _fill(runtime, logs_path, index, ledgers, progress)
+        for log_id in list_logs(runtime.files, logs_path):
+            progress(path := f"{logs_path}/{log_name(log_id)}")
+            records = log_records(runtime.files, path, log_id, synced=True, accept_loss=accept_loss)
+            count += _fill(index, records, ledgers, runtime.give_way)
+        index.sync()
     finally:
         index.close()
     install_replacement(runtime, index_path, LOCATIONS, ready=True)
@@ -103,32 +111,10 @@ def install_replacement(runtime: Runtime, index_path: str, name: str, *, ready: 
 
 
 def _fill(
-    runtime: Runtime,
-    logs_path: str,
-    index: LocationIndex,
-    ledgers: Collection[int],
-    progress: Callable[[str], None],
+    index: LocationIndex, records: Iterator[LogRecord], ledgers: Collection[int], give_way: Callable[[], None]
 ) -> int:
-    """Scan the entry logs and durably index the given ledgers' records. Returns their number, including duplicates."""
+    """Index the given ledgers' records. Returns their number, including duplicates."""
     count = 0
-    for log_id in list_logs(runtime.files, logs_path):
-        path = f"{logs_path}/{log_name(log_id)}"
-        progress(path)
-        with runtime.files.open(path) as file:
-            scan = LogScan(file, log_id)
-            count += _fill_from(scan, index, ledgers, runtime.give_way)
-            if scan.damaged:
-                raise CorruptStorageError(
-                    f"{path} cannot be read to its end, so the location index cannot be rebuilt: if other bookies "
-                    "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"
-                )
-    index.sync()
-    return count
-
-
-def _fill_from(scan: LogScan, index: LocationIndex, ledgers: Collection[int], give_way: Callable[[], None]) -> int:
-    count = 0
-    records = scan.synced_records()
     while part := list(islice(records, INDEX_CHUNK)):
         places = [(found.ledger_id, found.entry_id, found.location) for found in part if found.ledger_id in ledgers]
         index.put(places)

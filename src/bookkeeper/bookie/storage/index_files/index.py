@@ -38,9 +38,15 @@ FILE_OVERHEAD = 4096
 
 
 class FileIndex(StorageIndex):
-    """A storage index with one file per ledger. If `inspect` is true, damage is reported but not repaired."""
+    """A storage index with one file per ledger. If `inspect` is true, damage is reported but not repaired.
 
-    def __init__(self, table: FileTable, *, trust_catalog: bool, inspect: bool = False) -> None:
+    `reconciled` says that the files were just rebuilt after a loss, so an empty one is not suspect.
+    """
+
+    def __init__(
+        self, table: FileTable, *, trust_catalog: bool, inspect: bool = False, reconciled: bool = False
+    ) -> None:
+        self._reconciled = reconciled
         self.table = table
         self._trust_catalog = trust_catalog
         self._inspect = inspect
@@ -49,7 +55,7 @@ class FileIndex(StorageIndex):
         self.table.options.logs.sizes()  # refuses ambiguous log ids
         doubtful = startup.load(self.table, trust_catalog=self._trust_catalog, inspect=self._inspect)
         if not self._inspect:
-            self.table.damaged.update(doubtful)
+            self.table.damaged.update(() if self._reconciled else doubtful)
             try:
                 self.repair()
             except OSError as error:
