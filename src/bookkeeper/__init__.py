@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from .metadata.ledger_metadata import LedgerMetadata
     from .streams.archive import ArchiveError
     from .streams.compaction.compactor import Compacted
-    from .streams.compaction_policy import CompactionPolicy
+    from .streams.compaction_policy import CompactionPolicy, MergingPolicy
     from .streams.errors import (
         CorruptEntryError,
         EndOfStreamError,
@@ -231,7 +231,7 @@ _PUBLIC = {
         "WritePolicy",
     ),
     "streams.compaction.compactor": ("Compacted",),
-    "streams.compaction_policy": ("CompactionPolicy",),
+    "streams.compaction_policy": ("CompactionPolicy", "MergingPolicy"),
     "streams.publishing.collecting": ("Collected",),
     "streams.publishing.drafts": ("SegmentDraft",),
     "streams.publishing.marker": ("PublishKey",),
@@ -280,6 +280,7 @@ __all__ = [
     "Codec",
     "Compacted",
     "CompactionPolicy",
+    "MergingPolicy",
     "Compression",
     "ConfigurationError",
     "CorruptEntryError",

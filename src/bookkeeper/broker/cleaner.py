@@ -76,11 +76,12 @@ class Cleaner:
 
     async def _run_round(self) -> None:
         led = self._schedules.select(topic for topic in self._cluster.topics.values() if topic.compaction_enabled)
+        merges = bool(led) and await self._context.defaults.merging_enabled()
         self.failing &= {topic.stream(index) for topic, index, _ in led}
         for topic, index, schedule in led:
             try:
                 if self._is_current(topic, index):
-                    await schedule.run_if_due(topic.configs, partial(self._clean, topic, index, schedule))
+                    await schedule.run_if_due((topic.configs, merges), partial(self._clean, topic, index, schedule))
                 self.failing.discard(topic.stream(index))
             except BookKeeperError as error:
                 if self._is_current(topic, index):
@@ -116,7 +117,7 @@ class Cleaner:
         recheck = policy is not None and await self._complete_foreign_segment(stream, topic, index)
         done = await stream.compact(policy, in_force, memory=self._config.log_cleaner_dedupe_buffer_size, pause=pause)
         self.totals.update(runs=int(done.segments > 0), removed_records=done.removed, deleted_ledgers=len(done.deleted))
-        self.totals.update(read_bytes=done.bytes_read, written_bytes=done.bytes_written)
+        self.totals.update(read_bytes=done.bytes_read, written_bytes=done.bytes_written + done.bytes_merged)
         if self.running:
             log.info("compacted %s: removed %d records, wrote %d bytes", stream.name, done.removed, done.bytes_written)
         return 0 if recheck else done.due_in

@@ -452,7 +452,7 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
     return any(
         not old.completed
         and segments[0].sequence_id <= old.sequence_id < end  # retention may have deleted an older one
-        and all(each.ledger_id != old.ledger_id for each in reversed(segments))
+        and not any(each.holds(old) for each in reversed(segments))
         for old in earlier[-2:]
     )
 

@@ -34,3 +34,24 @@ class CompactionPolicy:
             raise ConfigurationError(f"min_dirty_ratio {self.min_dirty_ratio!r} is invalid: expected 0 to 1")
         if self.max_lag is not None and self.max_lag < self.min_lag:
             raise ConfigurationError(f"max_lag {self.max_lag} is invalid: expected at least min_lag, {self.min_lag}")
+
+
+@dataclass(frozen=True, slots=True)
+class MergingPolicy:
+    """Makes a stream merge its small segments, which Java's DistributedLog then cannot read. Raises
+    `ConfigurationError` for invalid values."""
+
+    segment_bytes: int = 128 << 20
+    """The size limit of a merged segment. Segments below a quarter of it are small, so 0 turns merging off."""
+    min_segments: int = 64
+    """The number of small segments that start a merge, unless fewer reach a limit."""
+    grace: float = DAY
+    """Seconds until a replaced ledger is deleted. A compacted stream uses the grace period of its compaction policy."""
+
+    def __post_init__(self) -> None:
+        if not (isinstance(self.segment_bytes, int) and self.segment_bytes >= 0):
+            raise ConfigurationError(f"segment_bytes {self.segment_bytes!r} is invalid: expected 0 or more")
+        if not (isinstance(self.min_segments, int) and 2 <= self.min_segments <= 256):
+            raise ConfigurationError(f"min_segments {self.min_segments!r} is invalid: expected 2 to 256")
+        if not (isinstance(self.grace, int | float) and 0 <= self.grace < math.inf):
+            raise ConfigurationError(f"grace {self.grace!r} is invalid: expected 0 or more seconds")

@@ -47,7 +47,7 @@ class Maintained:
     orphans: Orphans | None = None
     """The result of cleaning up after crashed writers; None if that failed."""
     compacted: Mapping[str, Compacted] = field(default_factory=dict)
-    """The results for the streams that were compacted, or had replaced ledgers deleted."""
+    """The results for the streams that were compacted or merged, or had replaced ledgers deleted."""
 
 
 async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_grace: float) -> Maintained:
@@ -72,7 +72,8 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
             stream = await Stream.load(context, name)
             if (done := await stream.purge()).deleted:
                 retained[name] = done
-            if (result := await stream.apply_compaction(orphan_grace=orphan_grace)).segments or result.deleted:
+            result = await stream.apply_compaction(orphan_grace=orphan_grace)
+            if result.segments or result.merged or result.deleted:
                 compacted[name] = result
         except BookKeeperError as error:
             log.warning("stream %s: its policy could not be applied: %s", name, error)

@@ -312,14 +312,23 @@ class Namespace:
         return await (stream.purge() if policy is None else stream.retain(policy))
 
     async def compact(self, name: str, *, force: bool = False) -> Compacted:
-        """Apply a stream's compaction policy once and return the result.
+        """Apply a stream's compaction and merging policies once and return the result.
 
         - `force`: compact regardless of `min_dirty_ratio`.
 
         Only completed segments that all subscribers have read are compacted. Without a policy, this only deletes the
-        ledgers that earlier compactions replaced. Raises `StreamNotFoundError`, and the errors of reading and writing.
+        ledgers that earlier calls replaced. Raises `StreamNotFoundError`, and the errors of reading and writing.
         """
         return await (await self._writable(name)).apply_compaction(force=force)
+
+    async def enable_merging(self) -> None:
+        """Allow this namespace's streams to merge small segments: compacted ones, and those with a `MergingPolicy`.
+
+        Releases up to 0.3.0 cannot use a merged stream, so a namespace that they created needs this call once all
+        clients are upgraded. Idempotent. Raises `Unsupported` while a broker of such a release is registered.
+        """
+        self.context.check_writable()
+        await self.context.defaults.enable_merging()
 
     async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
         """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave. Idempotent.

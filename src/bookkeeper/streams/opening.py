@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
 from ..client.client import BookKeeper, connect
 from ..client.opening import Opening
 from ..client.store import ClientStore, OwnerLoop
 from ..config import ClientConfiguration
-from ..errors import ConfigurationError, NamespaceNotBoundError
+from ..errors import ConfigurationError, NamespaceNotBoundError, StreamConflictError
 from ..metadata import open_driver
 from ..metadata.tree import RecordTree, check_path
 from ..runtime import Runtime
@@ -21,6 +21,7 @@ from .ledgers import Replication
 from .names.address import parse_namespace
 from .names.namespaces import bind, resolve
 from .namespace import Namespace
+from .settings import SettingsRecord
 
 
 def open_namespace(
@@ -110,5 +111,9 @@ async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -
             f"cannot create namespace {path}: pass the cluster for its ledgers as client or ledgers"
         )
     binding = Binding.to(ledgers)
+    is_new = await tree.get(path, fresh=True) is None  # an unbound namespace may still have streams
     await bind(tree, path, encode_binding(binding))
+    if is_new:
+        with suppress(StreamConflictError):  # another client creates it too
+            await SettingsRecord(tree, path).enable_merging()
     return path, binding

@@ -68,14 +68,14 @@ class SegmentStore(Protocol):
 
 
 def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[SegmentMetadata]:
-    """Iterate over the segments numbered `number` or higher in a sorted list, finding the first by binary search."""
-    start = bisect_left(segments, number, key=lambda segment: segment.number)
+    """Iterate over a sorted list from the segment that stands for `number`, or a later one. Uses binary search."""
+    start = bisect_left(segments, number, key=lambda segment: segment.last_number)
     return (segments[index] for index in range(start, len(segments)))
 
 
 def next_number(state: StreamState) -> int:
     """Return the next segment's number. Raises `StreamStateError` if the segment list and stored counter disagree."""
-    following = max((segment.number for segment in state.segments), default=0) + 1
+    following = max((segment.last_number for segment in state.segments), default=0) + 1
     known = {state.max_segment, state.max_segment + 1} if state.max_segment else {1}
     if not state.segments and state.max_segment:
         return state.max_segment  # the only one was empty and is gone: its number is used again
@@ -96,7 +96,7 @@ def check_first_txid(state: StreamState, txid: int) -> None:
 
 def start_sequence_id(segments: Sequence[SegmentMetadata], number: int) -> int:
     """Return the sequence id of a segment's first record. Raises `StreamStateError` while its predecessor is open."""
-    before = next((segment for segment in segments if segment.number == number - 1), None)
+    before = next((segment for segment in segments if segment.last_number == number - 1), None)
     if before is None or before.version < FIRST_WITH_SEQUENCE:
         return 0
     if not before.completed:

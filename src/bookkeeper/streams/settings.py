@@ -5,6 +5,7 @@ Nothing is cached. Settings can be read for a stream that does not exist, which 
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
@@ -12,20 +13,33 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
+from ..errors import IncorrectParameterError, StreamConflictError, StreamMetadataError, Unsupported
 from ..metadata.tree import Check, Operation, RecordTree
+from .compaction_policy import CompactionPolicy, MergingPolicy
 from .errors import SchemaError
 from .formats.keyed import Codec
+from .merge_choice import MergeRule
 from .names.logs import Logs
 from .names.namespaces import NamespaceSettings
 from .retention.choice import RetentionPolicy
 from .retention.mark import load_mark
 from .retention.offloaded import OffloadIndex
-from .retention.policies import CODEC, COMPACTION, INHERITING, StreamPolicy, decode_policy, encode_policy
+from .retention.policies import (
+    CODEC,
+    COMPACTION,
+    INHERITING,
+    MERGING_ENABLED,
+    StreamPolicy,
+    decode_policy,
+    encode_policy,
+)
 from .rows.schema import SCHEMA, StreamSchema
 from .rows.types import DataType
 
 MAX_ATTEMPTS = 100
+
+MERGING_LEVEL = 2
+"""The feature level from which brokers can read merged segments (spec broker §6.1)."""
 
 SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
 
@@ -35,6 +49,8 @@ class SettingsRecord:
 
     def __init__(self, tree: RecordTree, namespace: str, stream: str | None = None) -> None:
         self._records = NamespaceSettings(tree, namespace)
+        self._tree = tree
+        self._namespace = namespace
         self._stream = stream
         self._name = stream or namespace
 
@@ -81,6 +97,31 @@ class SettingsRecord:
             await self._check_compaction(policy)
         await self._records.put(encoded, stream=self._stream, expected=found.version, guard=guard)
 
+    async def older_brokers(self, level: int = MERGING_LEVEL) -> list[int]:
+        """Return the node ids of the namespace's registered brokers below a feature level."""
+        brokers = f"{self._namespace}/.kafka/brokers"
+        listing = await self._tree.children(brokers, fresh=True)
+        nodes = await self._tree.get_many([f"{brokers}/{name}" for name in (listing.names if listing else ())])
+        try:
+            registered = [json.loads(node.data) for node in nodes if node and node.data]
+            return sorted(each["id"] for each in registered if each.get("level", 0) < level)
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise StreamMetadataError(f"cannot read a broker registration in {brokers}: {error!r}") from None
+
+    async def merging_enabled(self) -> bool:
+        """Return whether the namespace's streams may merge segments."""
+        defaults = await self._records.get()
+        return defaults is not None and defaults.value.get(MERGING_ENABLED) is True
+
+    async def enable_merging(self) -> None:
+        """Allow the namespace's streams to merge segments. Raises `Unsupported`, `StreamConflictError`."""
+        if older := await self.older_brokers():
+            raise Unsupported(
+                "merging cannot be enabled while a broker of release 0.3.0 or earlier is registered: upgrade or stop "
+                f"broker {', '.join(map(str, older))}"
+            )
+        await SettingsRecord(self._tree, self._namespace).update(lambda own: {**own, MERGING_ENABLED: True})
+
     async def _check_compaction(self, _policy: StreamPolicy, /) -> None:
         raise IncorrectParameterError("compaction cannot be a namespace's default: enable it for each stream")
 
@@ -90,7 +131,6 @@ class StreamSettings(SettingsRecord):
 
     def __init__(self, tree: RecordTree, logs: Logs, name: str, check_writable: Callable[[], None]) -> None:
         self._check_writable = check_writable
-        self._tree = tree
         self._logs = logs
         self._paths = logs.paths(name)
         super().__init__(tree, self._paths.namespace, self._paths.name)
@@ -120,15 +160,27 @@ class StreamSettings(SettingsRecord):
         if (policy.codec or defaults.get(CODEC)) != Codec.KV1:
             raise IncorrectParameterError(f"stream {self._name} can be compacted only with the codec kv1 (--codec kv1)")
         await self.check_compactable()
-        brokers = f"{self._paths.namespace}/.kafka/brokers"  # release 0.2.0 registers no level (spec broker §6.1)
-        listing = await self._tree.children(brokers, fresh=True)
-        nodes = await self._tree.get_many([f"{brokers}/{name}" for name in (listing.names if listing else ())])
-        if any(node and node.data and b'"level":' not in node.data for node in nodes):
+        if await self.older_brokers(1):
             raise Unsupported("compaction cannot be enabled while a broker of release 0.2.0 is registered: upgrade it")
+
+    async def merge_rule(self, compaction: CompactionPolicy | None) -> MergeRule | None:
+        """Return how the stream merges segments under this compaction policy, or None if it does not."""
+        if (defaults := await self._records.get()) is None or defaults.value.get(MERGING_ENABLED) is not True:
+            return None
+        own = await self.own()
+        policy = decode_policy(defaults.value | own, self._name)
+        if policy.merging is None and compaction is None:
+            return None
+        inherited = decode_policy(defaults.value, self._namespace).retention if INHERITING in own else None
+        return MergeRule.of(policy.merging or MergingPolicy(), compaction, policy.retention, inherited)
+
+    async def is_offloaded(self) -> bool:
+        """Return whether the stream has offloaded segments."""
+        return bool(await OffloadIndex(self._tree, self._paths).load())
 
     async def check_compactable(self) -> None:
         """Raise `Unsupported` if the stream has offloaded segments, as compaction cannot rewrite their files."""
-        if await OffloadIndex(self._tree, self._paths).load():
+        if await self.is_offloaded():
             raise Unsupported(
                 f"stream {self._name} cannot be compacted: it has offloaded segments; truncate them first"
             )

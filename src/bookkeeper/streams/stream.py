@@ -170,7 +170,7 @@ class Stream:
 
         try:
             (await self._logs.load(self.name)).check_life(self.records.life)
-            if await self.may_be_compacted():
+            if await self.may_be_compacted(or_merged=True):
                 await leftovers.fence(lock.member.path)
             await self._logs.delete(
                 self.name,
@@ -183,10 +183,13 @@ class Stream:
         finally:
             await lock.release()
 
-    async def may_be_compacted(self) -> bool:
-        """Return whether the stream has a compaction policy, or was compacted under an earlier one."""
+    async def may_be_compacted(self, *, or_merged: bool = False) -> bool:
+        """Return whether the stream has a compaction policy, or a compaction or merge of it has ever begun. With
+        `or_merged`, a merging policy counts too."""
         with suppress(StreamMetadataError):  # a stream with a damaged policy can still be deleted
-            return await self.segments.was_compacted() or COMPACTION in await self.settings.own()
+            if await self.segments.was_compacted() or COMPACTION in await self.settings.own():
+                return True
+            return or_merged and await self.settings.merge_rule(None) is not None
         return True
 
     # --- compaction ---
@@ -201,7 +204,8 @@ class Stream:
         orphan_grace: float = GRACE_SECONDS,
         force: bool = False,
     ) -> Compacted:
-        """Compact a keyed stream if the policy says so, and delete the ledgers whose grace period has ended.
+        """Compact a keyed stream if the policy says so, merge small segments if its stored settings do, and delete the
+        ledgers whose grace period has ended.
 
         - `in_force`: called before each change. If it returns False, the policy has changed, and nothing is done.
         - `memory`: the bytes for keys. With more keys, the stream is read several times.

@@ -10,7 +10,7 @@ different tag than the position, the position refers to records that no longer e
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from ..metadata.id_blocks import BLOCK_BITS, LAST_INITIAL_BLOCK
 from .dlsn import DLSN, UNTAGGED, position_text
@@ -41,8 +41,13 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
     position unchanged.
     """
     number = _anchor(position)
-    anchor = segments[0] if segments and 0 < number == segments[0].number - 1 else _numbered(segments, number)
+    anchor = _numbered(segments, number + bool(segments and 0 < number == segments[0].number - 1))
     return position if anchor is None else anchor.position_type(*position)
+
+
+def tagged_in(segment: SegmentMetadata, position: DLSN) -> DLSN:
+    """Return a position in a segment or at its end, with the tag that a reader of that segment has there."""
+    return segment.member(min(max(_anchor(position), segment.number), segment.last_number)).position_type(*position)
 
 
 def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
@@ -56,7 +61,7 @@ def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -
         return False
     if _numbered(segments, number) is not None:
         return not has_issuer(segments, position)
-    if segments and number < segments[-1].number:
+    if segments and number < segments[-1].last_number:
         return False  # deleted: the truncation rules decide
     return tag != UNTAGGED or (bool(segments) and segments[-1].tag is not None)
 
@@ -66,8 +71,17 @@ def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> i
     a position. That segment may not exist yet."""
     tag = position.tag
     assert tag is not None
-    newer = (each for each in segments if (each.tag is not None if tag == UNTAGGED else each.ledger_id > tag))
-    return next((each.number for each in newer), segments[-1].number + 1 if segments else 1)
+    if tag == UNTAGGED:
+        newer = (each.number for each in segments if each.tag is not None)
+    else:
+        newer = (number for number, ledger_id in ledger_ids(segments) if ledger_id > tag)
+    return next(newer, segments[-1].last_number + 1 if segments else 1)
+
+
+def ledger_ids(segments: Sequence[SegmentMetadata]) -> Iterator[tuple[int, int]]:
+    """Yield the number and the original ledger id of each segment, including the members of merged ones."""
+    for each in segments:
+        yield from enumerate([each.ledger_id] if each.merged is None else each.members.ledger_ids, each.number)
 
 
 def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | None:
@@ -103,7 +117,8 @@ def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
 
 def is_reached(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
     """Return whether a reader's position is still within the stream, which a metadata restore may have rolled back."""
-    return _anchor(position) <= (segments[-1].number if segments else 0) and first_unseen(segments, position) is None
+    last = segments[-1].last_number if segments else 0
+    return _anchor(position) <= last and first_unseen(segments, position) is None
 
 
 def follows_purged_anchor(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
@@ -121,7 +136,7 @@ def _anchor(position: DLSN) -> int:
 
 def _numbered(segments: Sequence[SegmentMetadata], number: int) -> SegmentMetadata | None:
     found = next(segments_from(segments, number), None)
-    return found if found is not None and found.number == number else None
+    return found.member(number) if found is not None and found.number <= number else None
 
 
 def _issued_by(segment: SegmentMetadata | None, tag: int) -> bool:

@@ -243,8 +243,12 @@ class Namespace(ClosedAtExit, Blocking):
         """Apply a retention policy once and return the result."""
         return self._call(self._namespace.purge(name, policy), timeout)
 
+    def enable_merging(self, *, timeout: float | None = None) -> None:
+        """Allow this namespace's streams to merge small segments, which releases up to 0.3.0 cannot read."""
+        self._call(self._namespace.enable_merging(), timeout)
+
     def compact(self, name: str, *, force: bool = False, timeout: float | None = None) -> Compacted:
-        """Apply a stream's compaction policy once and return the result."""
+        """Apply a stream's compaction and merging policies once and return the result."""
         return self._call(self._namespace.compact(name, force=force), timeout)
 
     def seal(self, name: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
-from bookkeeper import CompactionPolicy
+from bookkeeper import CompactionPolicy, MergingPolicy, StreamPolicy
 from bookkeeper.broker.log import Log
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches
@@ -134,3 +134,17 @@ async def test_compaction_keeps_the_timestamp_type(k):
     while batches.has_next():
         found += [(record.timestamp_type, record.timestamp) for record in batches.next_batch()]
     assert found == [(1, record.timestamp) for record in before[1:]]
+
+
+@pytest.mark.parametrize("size", [1, 1 << 20])
+@simulated()
+async def test_merged_segments_serve_every_offset_and_time(k, size):
+    await write(k, "ab", "c", "def", "g", "h")
+    before = await k.records()
+    await k.ns.enable_merging()
+    await k.ns.set_policy(StreamPolicy(merging=MergingPolicy(min_segments=2, grace=0)))
+    assert (await k.ns.compact("t/0")).merged == 4
+    for offset in range(8):
+        assert await consume(k, offset, size) == list(range(offset, 8))
+        assert await k.offset(TIME + offset) == offset
+    assert await k.records() == before

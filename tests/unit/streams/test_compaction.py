@@ -225,7 +225,7 @@ async def test_outdated_segment_metadata_leads_to_the_current_ledger(ns):
     last = (await read(ns))[2].position
     for old in versions:
         entries = history.entries(old, old.first, tail=False)
-        assert [number async for _, stored in entries for number in stored.positions] == [3, 4, 6]
+        assert [number async for *_, stored in entries for number in stored.positions] == [3, 4, 6]
         assert (await history.find_record(old, 6), await history.records_before(old, last)) == (last, 5)
 
 

@@ -1,4 +1,4 @@
-"""Checks the compaction of keyed streams (spec safety LC-5).
+"""Checks the compaction and merging of keyed streams (spec safety LC-5).
 
 Each metadata transaction is compared with a model of the stream (`keyed_log`), so a wrong removal fails the run at
 once, whether or not anybody reads. Readers must then get exactly the records that the model has left.
@@ -16,6 +16,7 @@ from ...streams.compaction_policy import CompactionPolicy
 from ...streams.formats.keyed import KeyedRecord
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.intents import INTENTS, Intent
+from ...streams.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
 from ..world.world import EPOCH_MS
 from .history import Violation
@@ -36,6 +37,7 @@ LEDGER_RECORD = re.compile(r"/compaction/.+_(\d+)$")
 """Matches the key of a metadata record that names an unpublished or replaced ledger."""
 
 _IMMUTABLE = attrgetter("ledger_id", "sequence_id", "records", "first_txid", "last_txid", "completed_ms", "end", "tag")
+_MEMBER = attrgetter("number", "ledger_id", "sequence_id", "records", "end", "tag")
 
 
 class CompactionChecker:
@@ -150,7 +152,7 @@ class CompactionChecker:
     def _changed(self) -> None:
         for stream in filter(None, map(self._records.streams.get, self._names)):
             log = self._logs.setdefault(stream, KeyedLog(stream, self.contents, compacts="/" in stream.name))
-            log.ledger_ids.update(each.ledger_id for each in stream.segments)
+            log.ledger_ids.update(ledger_id for _, ledger_id in ledger_ids(stream.segments))
             if not stream.doomed:
                 changed = [each for each in stream.segments if each != log.segments.get(each.number)]
                 self._check_removal(log, [row for segment in changed for row in self._update(log, segment)])
@@ -166,6 +168,8 @@ class CompactionChecker:
             if segment.completed:
                 self._complete(log, segment)
             return []
+        if segment.last_number > before.last_number:
+            return self._merge(log, before, segment)
         if _IMMUTABLE(before) != _IMMUTABLE(segment):
             raise Violation(f"a completed segment of {log.stream.name} changed from {before} to {segment}")
         if before.stored_ledger_id == segment.stored_ledger_id:
@@ -174,11 +178,24 @@ class CompactionChecker:
             self.in_grace[before.stored_ledger_id] = log
         return self._remove(log, segment)
 
+    def _merge(self, log: KeyedLog, first: SegmentMetadata, merged: SegmentMetadata) -> list[Row]:
+        """Check that a merged segment stands for the segments that it replaces, and has all their records."""
+        later = [number for number in log.segments if first.number < number <= merged.last_number]
+        parts = [first, *map(log.segments.pop, sorted(later))]
+        old = [_MEMBER(part.member(number)) for part in parts for number in range(part.number, part.last_number + 1)]
+        new = [_MEMBER(merged.member(number)) for number in range(merged.number, merged.last_number + 1)]
+        if old != new or merged.end != parts[-1].end or any(part.completed_ms > merged.completed_ms for part in parts):
+            raise Violation(f"{merged} of {log.stream.name} does not stand for {parts}")
+        self.in_grace |= {part.stored_ledger_id: log for part in parts if part.stored_ledger_id is not None}
+        if removed := self._remove(log, merged):
+            raise Violation(f"merging lost {removed[0]} of {log.stream.name}")
+        return []
+
     def _complete(self, log: KeyedLog, segment: SegmentMetadata) -> None:
         """Append a completed segment's records. They must include all acknowledged ones, and repeat none."""
         name, offset = log.stream.name, len(log.completed)
-        log.completed += [*self.contents.rows(segment.ledger_id, segment.number, offset)][: segment.records]
-        log.completed_at[segment.number] = self._now()
+        log.completed += log.original_rows(segment)
+        log.completed_at |= dict.fromkeys(range(segment.number, segment.last_number + 1), self._now())
         if (segment.sequence_id, segment.records) != (offset, len(log.completed) - offset):
             raise Violation(f"{name} has the offsets {offset} to {len(log.completed) - 1} in {segment}")
         stored, rows = {row.record for row in log.completed}, log.rows()
@@ -205,7 +222,7 @@ class CompactionChecker:
 
     def _check_removal(self, log: KeyedLog, removed: Sequence[Row]) -> None:
         for row in removed:
-            if row.position < log.segments[row.position.segment].first:
+            if row.position < log.segments[max(each for each in log.segments if each <= row.position.segment)].first:
                 continue
             if objection := self._objection(log, row):
                 raise Violation(f"compaction of {log.stream.name} removed {row}, {objection}")

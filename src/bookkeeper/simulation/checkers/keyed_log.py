@@ -90,6 +90,14 @@ class KeyedLog:
                 rows += self.contents.rows(segment.ledger_id, segment.number, len(rows))
         return {row.offset: row for row in rows}
 
+    def original_rows(self, segment: SegmentMetadata) -> list[Row]:
+        """Return the records that were written to a completed segment, or to the members of a merged one."""
+        rows: list[Row] = []
+        for member in map(segment.member, range(segment.number, segment.last_number + 1)):
+            written = self.contents.rows(member.ledger_id, member.number, len(self.completed) + len(rows))
+            rows += [*written][: member.records]
+        return rows
+
     def sent(self) -> set[KeyedRecord]:
         """Return all records that a writer has tried to store."""
         return {row.record for ledger_id in self.ledger_ids for row in self.contents.rows(ledger_id, 0, 0)}

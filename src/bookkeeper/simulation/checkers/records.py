@@ -16,10 +16,13 @@ from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.store import Record, Topic
 from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ...streams.names.pages import segment_records
+from ...streams.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
 from .history import Violation
 from .metadata_states import MetadataChecker
 from .wire import WireTap
+
+MERGED = "merged segments"
 
 PAYLOAD = re.compile(rb"<record \d+>")
 KEY = re.compile(r"\d\d/namespace/(?P<stream>.+)/<default>(?P<segment>/ledgers/(?:logrecs|inprogress)_[^/]+)?")
@@ -49,6 +52,8 @@ class Segment:
     stream: Stream
     number: int
     ledger_id: int
+    stored_in: int | None = None
+    """The ledger that holds its records now, which merging changes."""
 
 
 @dataclass(eq=False)
@@ -56,7 +61,7 @@ class StreamRecord:
     payload: bytes
     offered_at: float
     entries: dict[tuple[int, int], None] = field(default_factory=dict)
-    """The ledger and entry id of each attempt to store it."""
+    """The ledger and entry id of each attempt to store it, and of each copy by merging."""
     acknowledged_at: float = 0.0
     segment: Segment | None = None
     entry_id: int = -1
@@ -153,6 +158,8 @@ class RecordChecker:
             if (metadata := self._metadata.current(ledger_id)) and metadata.closed
         }
         self._read_store()
+        for record in kept:  # a ledger that merging has replaced since the backup is needed again
+            record.segment = record.segment and self._segments.get(record.segment.ledger_id, record.segment)
         for stream in self._by_stamp.values():
             stream.records, stream.committed = [record for record in self.live(stream) if record in kept], 0
         kept = {record for stream in self.streams.values() for record in stream.records}
@@ -180,13 +187,15 @@ class RecordChecker:
             self._next_listener(topic, key, record)
         try:
             if topic is Topic.LEDGERS:
-                self._check_segment(int(key))
+                for segment in self._segments.values():
+                    if segment.stored_in == int(key):
+                        self._check_segment(segment.ledger_id)
                 if record is None:
                     self._notify()
             elif topic is Topic.TREE and self._seen.get(key) is not record and KEY.fullmatch(key):
                 before = self._visible
-                self._read_store()
-                for ledger_id in sorted(before - self._visible):
+                moved = self._read_store()
+                for ledger_id in sorted(before - self._visible | moved):
                     self._check_segment(ledger_id)
                 self._notify()
         except Violation as violation:  # raising it would disturb the store
@@ -196,8 +205,9 @@ class RecordChecker:
         for listener in self.listeners:
             listener()
 
-    def _read_store(self) -> None:
-        """Catch up with one transaction. If it removed a stream and added another, it was a rename."""
+    def _read_store(self) -> set[int]:
+        """Catch up with one transaction, and return the original ledgers of the segments that it moved to another. If
+        it removed a stream and added another, it was a rename."""
         self._seen = self._cluster.store.records(Topic.TREE)
         found = [(match, record) for key, record in self._seen.items() if (match := KEY.fullmatch(key))]
         roots = {match["stream"]: record for match, record in found if not match["segment"]}
@@ -208,14 +218,21 @@ class RecordChecker:
                 self.streams[name] = removed.pop() if removed else Stream(name, max_age=max_age)
             self.streams[name].name, self.streams[name].segments = name, []
             self._by_stamp[record.version] = self.streams[name]
-        self._visible = set()
+        self._visible, moved = set(), set()
         for match, record in found:
             for data in segment_records(match["segment"], record.data) if match["segment"] else ():
                 stored, stream = decode_segment(data), self.streams[match["stream"]]
                 insort(stream.segments, stored, key=lambda each: each.number)
-                self._segments.setdefault(stored.ledger_id, Segment(stream, stored.number, stored.ledger_id))
-                if stored.truncation is not Truncation.TRUNCATED:
-                    self._visible.add(stored.ledger_id)
+                for number, ledger_id in ledger_ids([stored]):
+                    segment = self._segments.setdefault(ledger_id, Segment(stream, number, ledger_id, ledger_id))
+                    if segment.stored_in != stored.stored_ledger_id:
+                        segment.stored_in = stored.stored_ledger_id
+                        moved.add(ledger_id)
+                    if stored.truncation is not Truncation.TRUNCATED and number >= stored.first.segment:
+                        self._visible.add(ledger_id)
+                if stored.merged is not None:
+                    self._cluster.world.feature(MERGED)
+        return moved
 
     def _check_segment(self, ledger_id: int) -> None:
         for record in self._segments[ledger_id].stream.records if ledger_id in self._segments else ():
@@ -229,7 +246,8 @@ class RecordChecker:
             return
         if record.entry_id > (end := self._ends.get(segment.ledger_id, record.entry_id)):
             raise Violation(f"a ledger was closed at entry {end}, before {self._describe(record)}")
-        if segment.ledger_id in self._visible and self._metadata.current(segment.ledger_id) is not None:
+        copies = [entry for ledger_id, entry in record.entries if ledger_id == segment.stored_in]
+        if segment.ledger_id in self._visible and copies and self._metadata.current(segment.stored_in or 0) is not None:
             return
         wrong_clocks = sum(machine.wall_offset_ms != 0 for machine in self._cluster.world.machines.values())
         if stream.max_age is None or (self._now() - record.offered_at < stream.max_age and wrong_clocks < 2):

@@ -92,7 +92,8 @@ class StreamExport:
         is the sequence id at which the export should start, and `first` is the one at which it does."""
         reads = self._reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
-            if all(each.survivors is None for each in here.run(here.client.info(self.stream)).segments):
+            segments = here.run(here.client.info(self.stream)).segments
+            if all(each.stored_records == each.records for each in segments):
                 return missing
             return max(min(here.run(stream_offsets(here.client, self.stream)).start, first) - expected, 0)
 

@@ -229,7 +229,7 @@ async def _plan(namespace: Namespace, job: OffloadJob, runtime: Runtime) -> list
     if compacted := [name for name in names if await _is_compacted(namespace, name)]:
         if options.pattern is None:
             raise compacted_error(compacted[0])
-        log.warning("compacted streams are not offloaded: %s", ", ".join(compacted))
+        log.warning("compacted or merged streams are not offloaded: %s", ", ".join(compacted))
         names = [name for name in names if name not in compacted]
     completed_before = runtime.wall_ms() - int(job.older_than * 1000)
     return [await _plan_stream(namespace, job, name, completed_before) for name in names]

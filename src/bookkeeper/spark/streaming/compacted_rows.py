@@ -1,4 +1,4 @@
-"""Reads ranges of compacted segments on an executor (spec streams §10.7).
+"""Reads ranges of compacted and merged segments on an executor (spec streams §10.7, §10.8).
 
 Ranges are given as record positions, which compaction preserves. A task reads the ledger chosen at planning time,
 because a later compaction drops records whose keys were updated after the end of the read. If that ledger is deleted,
@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from ... import CorruptEntryError, Namespace
 from ...errors import BKError, StreamNotFoundError
-from ...streams.internal import DLSN, CompactedSegment, Focus, SegmentMetadata, Stream
+from ...streams.internal import CompactedSegment, Focus, SegmentMetadata, Stream
 from ..planning import EntryRange
 from ..reading import RangeReader, ReadStats
 from ..session import namespace_session
@@ -47,6 +47,7 @@ class CompactedReader:
                 if segment is None or (kept := segment.survivors) is None or kept == deleted:
                     report_loss(options, part.stream, f"segment {part.number} was deleted before it was read")
                     break
+                part = _within(segment, part)
                 if part.first < (kept.first_entry, kept.first_slot):
                     report_loss(options, part.stream, f"segment {part.number} was truncated before it was read")
                 ranges = connected.run(self._ranges(connected.client, segment, part))
@@ -67,21 +68,38 @@ class CompactedReader:
         with suppress(StreamNotFoundError):
             stream = await self._stream(namespace, part.stream)
             for each in await stream.segments.listed(Focus(part.number)):
-                if each.ledger_id == part.original_ledger and each.survivors is not None:
-                    return each
+                if each.survivors is not None and each.number <= part.number <= each.last_number:
+                    return each if each.ledger_of(part.number) == part.original_ledger else None
         return None
 
     async def _ranges(self, namespace: Namespace, segment: SegmentMetadata, part: SegmentSlice) -> list[EntryRange]:
         """Return the entry ranges to read from a compacted ledger to get the records of a slice of its segment."""
-        assert segment.cleaned is not None
+        assert segment.stored_bytes is not None
         assert segment.survivors is not None
         assert part.stop is not None
         kept = segment.survivors
         first, last = 0, kept.blocks - 1
         with suppress(BKError, CorruptEntryError, StreamNotFoundError):  # the read decides whether data is lost
             search = CompactedSegment((await self._stream(namespace, part.stream)).segments, segment)
-            first = await search.block_at(DLSN(part.number, *part.first))
-            last = min(last, await search.block_at(DLSN(part.number, *part.stop)))
+            first = await search.block_at(*part.first)
+            last = min(last, await search.block_at(*part.stop))
         if first > last:
             return []
-        return [EntryRange(kept.ledger_id, first, last, segment.cleaned.bytes * (last - first + 1) // kept.blocks)]
+        return [EntryRange(kept.ledger_id, first, last, segment.stored_bytes * (last - first + 1) // kept.blocks)]
+
+
+def _within(segment: SegmentMetadata, part: SegmentSlice) -> SegmentSlice:
+    """Express a slice in the entries of the segment that holds it now, which may have absorbed the planned one."""
+    assert part.stop is not None
+    before = 0 if segment.merged is None else segment.members.entries[part.number - segment.number]
+    return replace(
+        part,
+        number=segment.number,
+        first_txid=segment.first_txid,
+        sequence_id=segment.sequence_id,
+        first=(before + part.first[0], part.first[1]),
+        stop=(before + part.stop[0], part.stop[1]),
+        tag=segment.tag,
+        original_ledger=segment.ledger_id,
+        planned=segment,
+    )

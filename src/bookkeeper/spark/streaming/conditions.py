@@ -51,7 +51,7 @@ class Conditions:
         first = segment.sequence_id
         last = first + segment.records - 1 if segment.completed else MAX_LEDGER_ID
         known = [
-            (self.segment, segment.number, segment.number),
+            (self.segment, segment.number, segment.last_number),
             (self.txid, segment.first_txid, last_txid),
             (self.sequence_id, first, last),
         ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,6 +19,14 @@ LATEST_MS = 253_402_300_799_999
 
 _DLSN = np.dtype([("version", "u1"), ("segment", ">i8"), ("entry", ">i8"), ("slot", ">i8"), ("fill", "V2")])
 """The binary form of a DLSN, padded to a multiple of three bytes so that one base64 call encodes many."""
+
+
+class _Written(NamedTuple):
+    """Where each record was first written, which compaction and merging do not change."""
+
+    segment: buffers.Int64s
+    ledger_id: buffers.Int64s
+    entry_id: buffers.Int64s
 
 
 class Columns:
@@ -61,10 +70,8 @@ class Columns:
                 return self._dlsns().view(kind)
             case "timestamp" | "event_time":
                 return self._times(kind, by_txid=name == "timestamp" and self._txid_as_timestamp)
-            case "segment" | "ledger_id":
-                return buffers.wrap(np.full(self.rows, segment.number if name == "segment" else self._ledger, np.int64))
-            case "entry_id":
-                return buffers.wrap(records.entries)
+            case "segment" | "ledger_id" | "entry_id":
+                return buffers.wrap(getattr(self._written, name))
             case "slot":
                 return buffers.wrap(records.slots.astype(np.int32))
             case "txid":
@@ -74,6 +81,17 @@ class Columns:
             case "partition" | "timestampType":
                 return buffers.wrap(np.full(self.rows, self._partition if name == "partition" else 0, np.int32))
         raise AssertionError(name)
+
+    @cached_property
+    def _written(self) -> _Written:
+        part, entries = self._segment, self._records.entries
+        if part.planned is None or part.planned.merged is None:
+            numbers, ledgers = (np.full(self.rows, each, np.int64) for each in (part.number, self._ledger))
+            return _Written(numbers, ledgers, entries)
+        members = part.planned.members
+        starts = np.array(members.entries, np.int64)
+        index = np.searchsorted(starts, entries, "right") - 1
+        return _Written(index + part.number, np.array(members.ledger_ids, np.int64)[index], entries - starts[index])
 
     @cached_property
     def _keyed(self) -> KeyedColumns:
@@ -93,12 +111,15 @@ class Columns:
 
     def _dlsns(self) -> pa.Array:
         positions = np.zeros(self.rows, _DLSN)
-        positions["version"], positions["segment"] = 1, self._segment.number
-        positions["entry"], positions["slot"] = self._records.entries, self._records.slots
+        positions["version"], positions["segment"] = 1, self._written.segment
+        positions["entry"], positions["slot"] = self._written.entry_id, self._records.slots
         text = np.frombuffer(bytearray(base64.b64encode(positions.tobytes())), np.uint8)
         text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
-        plain, tag = buffers.equal_parts(text, self.rows), self._segment.tag
-        return plain if tag is None else buffers.join([plain, b"@%d" % tag], self.rows)
+        plain = buffers.equal_parts(text, self.rows)
+        if self._segment.tag is None:
+            return plain
+        tags = buffers.wrap(self._written.ledger_id).cast(pa.string()).view(pa.binary())
+        return buffers.join([plain, b"@", tags], self.rows)
 
 
 def _from(records: RecordColumns, entry: int, slot: int) -> buffers.Mask:

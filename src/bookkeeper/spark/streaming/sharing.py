@@ -91,7 +91,7 @@ async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -
     """Return the position at which a micro-batch ends if it takes this many of a segment's unread records."""
     layout, unread, segment = stream.layout, part.range, part.range.extent.segment
     if not records:
-        return layout.position(segment.number, unread.first, unread.first_slot)
+        return layout.position(*segment.position(unread.first, unread.first_slot))
     if part.before is not None:
         try:
             return layout.position(*await stream.history.find_stored(segment, part.before + records))
@@ -100,4 +100,4 @@ async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -
     entries, slot = divmod(unread.first_slot + records, math.ceil(unread.extent.entry_records))
     if entries >= unread.entries:
         return layout.after_entries([unread], unread.entries)
-    return layout.position(segment.number, unread.first + entries, slot)
+    return layout.position(*segment.position(unread.first + entries, slot))

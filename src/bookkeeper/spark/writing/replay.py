@@ -128,7 +128,11 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
     if await namespace.context.logs.max_segment(name) < last:
         return False
     segments = await (await Stream.load(namespace.context, name)).history.segments()
-    return marker.parts > 0 or all(each.completed_ms == marker.time for each in segments if each.number == last)
+    return marker.parts > 0 or all(
+        (each.merged.first_completed_ms if each.merged else each.completed_ms) <= marker.time <= each.completed_ms
+        for each in segments
+        if each.number <= last <= each.last_number
+    )
 
 
 async def _published(namespace: Namespace, marker: Marker) -> tuple[list[str], Mapping[str, int]]:

@@ -19,10 +19,12 @@ def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]
     if not copies:
         return live
     ledgers = {segment.number: segment.stored_ledger_id for segment in live}
+    merged = [segment for segment in live if segment.merged is not None]  # only by a race with the first offload
     copied = {
         number: copy.segment
         for number, copy in copies.items()
         if ledgers.get(number, copy.segment.ledger_id) == copy.segment.ledger_id
+        and not any(each.number < number <= each.last_number for each in merged)
     }
     others = (segment for segment in live if segment.number not in copied)
     return sorted([*copied.values(), *others], key=lambda segment: segment.order)

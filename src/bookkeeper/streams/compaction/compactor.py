@@ -6,6 +6,9 @@
 4. **Publish** the new segment records by compare-and-set (`publication`).
 5. **Delete** the ledgers whose grace period has ended, and those of crashed compactions (`ledgers`).
 
+Merging (§10.8) has its own choice (`merge_choice`) and copy (`merging`), and shares steps 4 and 5. It runs first, so
+that compaction rewrites few segments, and again for the segments that compaction has made small.
+
 Readers notice nothing before step 4, so a compaction can be cancelled or lose a race at any point.
 """
 
@@ -14,8 +17,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -28,6 +31,7 @@ from ..context import NamespaceContext
 from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
+from ..merge_choice import BUDGET_SHARE, MergeChoice, MergeRule, Run, mergeable, unmeasured
 from ..names.logs import LogRecords
 from ..reading.history import History
 from ..reading.queries import last_record
@@ -38,6 +42,7 @@ from ..retention.truncation import Truncation
 from .choice import Choice
 from .ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
 from .marking import Superseded, groups
+from .merging import merge
 from .publication import UNPUBLISHED, Overtaken, Publication
 from .source import Pause, Source
 from .writing import SurvivorWriter
@@ -77,6 +82,10 @@ class Compacted:
     """The ids of the replaced and abandoned ledgers that were deleted."""
     due_in: float = math.inf
     """Seconds until more work is due without further appends; 0 if a subscriber or another client held it up."""
+    merged: int = 0
+    """The number of segments that merging has replaced with fewer."""
+    bytes_merged: int = 0
+    """The bytes in one copy of the ledgers that merging has published."""
 
 
 class Compactor:
@@ -105,6 +114,9 @@ class Compactor:
         self._started = self._kept_alive = context.runtime.now()
         self._sizes: dict[int, int] = {}
         """The bytes of each segment that is being compacted for the first time, by number."""
+        self._cleaned_bytes = 0
+        """The part of these that was published."""
+        self._ledger_sizes: dict[int, int] = {}
 
     def _earliest_ms(self) -> int:
         return self._clock.earliest + int((self._context.runtime.now() - self._started) * 1000)
@@ -116,27 +128,39 @@ class Compactor:
         self._result.due_in = min(self._result.due_in, seconds)
 
     async def run(self, policy: CompactionPolicy | None, orphan_grace: float, *, force: bool) -> Compacted:
-        """Compact the stream if that is due, and delete the ledgers that are no longer needed."""
-        context, grace = self._context, None if policy is None else policy.grace
+        """Compact and merge the stream if that is due, and delete the ledgers that are no longer needed."""
+        context, rule = self._context, await self._settings.merge_rule(policy)
+        grace = policy.grace if policy is not None else None if rule is None else rule.policy.grace
         leftovers = await list_leftovers(context.tree, self._paths)
-        if policy is None and not leftovers:
+        if grace is None and not leftovers:
             return self._result
-        if policy is None and isinstance(last := (await self._settings.own()).get(LAST_GRACE), int | float):
+        if grace is None and isinstance(last := (await self._settings.own()).get(LAST_GRACE), int | float):
             grace = last
         if (now := await context.ledgers.clock.read(fresh=True)) is None:
             log.warning("stream %s: no bookie confirms the time, so it is not compacted now", self._paths.name)
             return Compacted(due_in=0.0)
         self._clock, self._started = now, context.runtime.now()
         waiting = await self._collect(leftovers, grace, orphan_grace)  # first, since the bookies may be full
-        if policy is not None:
+        if grace is not None and (policy is not None or rule is not None):
             times = [each.time for each in leftovers if each.kind == REPLACED]
-            wait = policy.grace / MAX_WAITING - (now.earliest - max(times)) / 1000 if len(times) > MAX_WAITING else 0
+            wait = grace / MAX_WAITING - (now.earliest - max(times)) / 1000 if len(times) > MAX_WAITING else 0
             if wait > 0 and not force:
                 self._due(wait)
-            elif await self._compact_if_due(policy, force):
+            elif await self._rewrite(policy, rule, grace, force):
                 waiting = await self._collect(await list_leftovers(context.tree, self._paths), grace, orphan_grace)
         self._due(waiting)
         return self._result
+
+    async def _rewrite(
+        self, policy: CompactionPolicy | None, rule: MergeRule | None, grace: float, force: bool
+    ) -> bool:
+        """Do the merges and the compaction that are due. Return whether there were any."""
+        merged = rule is not None and await self._merge_if_due(rule, grace, 0)
+        if policy is None or not await self._compact_if_due(policy, force):
+            return merged
+        if rule is not None:
+            await self._merge_if_due(rule, grace, self._cleaned_bytes * BUDGET_SHARE)
+        return True
 
     async def _collect(self, records: Sequence[Leftover], grace: float | None, orphan_grace: float) -> float:
         """Delete compaction's leftover ledgers whose grace period is over. Return the seconds until more are due."""
@@ -180,6 +204,52 @@ class Compactor:
     async def _size(self, segment: SegmentMetadata) -> tuple[int, int]:
         return segment.number, await self._context.ledgers.size_of(segment)
 
+    async def _measure(self, segment: SegmentMetadata) -> None:
+        if segment.ledger_id not in self._ledger_sizes and (size := await self._context.ledgers.size_of(segment)):
+            self._ledger_sizes[segment.ledger_id] = size  # a missing ledger must not keep the others from merging
+
+    async def _merge_if_due(self, rule: MergeRule, grace: float, budget: float) -> bool:
+        """Merge until nothing is due, and return whether anything was. Clean segments may use `budget` bytes."""
+        was_due = False
+        while len(candidates := mergeable((await self._history.store.load()).segments)) > 1:
+            if not was_due and await self._settings.is_offloaded():
+                break
+            await gather_bounded(self._measure, unmeasured(candidates), CONCURRENT_LEDGERS)
+            choice = MergeChoice(candidates, rule, self._ledger_sizes)
+            if runs := choice.within(budget) if budget > 0 else []:
+                budget, level = budget - sum(choice.size(each) for run in runs for each in run), 0
+            else:
+                runs, level = choice.by_count()
+            if not runs:
+                break
+            was_due = True
+            try:
+                await self._merge(runs, level, rule, grace)
+            except (Overtaken, RecordRefused) as error:
+                log.info("stream %s: merging is postponed: %s", self._paths.name, error)
+                self._due(0.0)
+                break
+        return was_due
+
+    async def _merge(self, runs: Sequence[Run], level: int, rule: MergeRule, grace: float) -> None:
+        async def check() -> None:
+            if await self._settings.older_brokers():
+                raise Overtaken("a broker of an earlier release is registered")
+            if await self._settings.is_offloaded() or await self._settings.merge_rule(rule.compaction) != rule:
+                raise Overtaken("it was offloaded, or its policy has changed")
+            if self._in_force is not None and not await self._in_force():
+                raise Overtaken("its policy has changed")
+
+        await check()
+        async with self._publishing([each for run in runs for each in run]) as (publication, source):
+            for run in runs:
+                merged = await merge(run, level, source, publication, self._context.ledgers, self._context.runtime)
+                if not await publication.publish([merged], grace, check):
+                    raise Overtaken("it was truncated")
+                self._result.merged += len(run)
+                self._result.bytes_merged += merged.stored_bytes or 0
+                log.info("stream %s: merged segments %d to %d", self._paths.name, merged.number, merged.last_number)
+
     async def _compact_if_due(self, policy: CompactionPolicy, force: bool) -> bool:
         choice = await self._choose(policy)
         sizes = dict(await gather_bounded(self._size, choice.dirty, CONCURRENT_LEDGERS))
@@ -203,24 +273,30 @@ class Compactor:
         await self._settings.check_compactable()
         if old := [each.number for each in planned if each.version < FIRST_WITH_SEQUENCE]:
             raise Unsupported(f"cannot compact stream {name}: segment {old[-1]} has an old format; truncate it first")
-        await self._truncation.finish()
-        ledgers = await self._context.ledgers_of(name)
-        publication = Publication(self._context.tree, self._records, ledgers, planned, self._latest_ms)
-        source = Source(self._history, partial(self._step, publication))
-        try:
+        async with self._publishing(planned) as (publication, source):
             for group in groups(planned):
                 superseded = Superseded(source, group)
                 await superseded.find(dirty, self._memory)
                 self._result.passes += superseded.passes
                 clean = partial(self._clean, choice, source, superseded, publication)
                 await self._clean_all(group, source, clean, publication, grace)
+
+    @asynccontextmanager
+    async def _publishing(self, planned: Sequence[SegmentMetadata]) -> AsyncIterator[tuple[Publication, Source]]:
+        """Prepare to rewrite segments, and discard the unpublished ledgers if that fails."""
+        await self._truncation.finish()
+        ledgers = await self._context.ledgers_of(self._paths.name)
+        publication = Publication(self._context.tree, self._records, ledgers, planned, self._latest_ms)
+        source = Source(self._history, partial(self._step, publication))
+        try:
+            yield publication, source
         except Exception as error:
             await publication.give_up()
             if isinstance(error, BKError):
                 await publication.current()  # a ledger that another client has deleted is no failure
             raise
         finally:
-            self._result.bytes_read = source.bytes_read
+            self._result.bytes_read += source.bytes_read
 
     async def _step(self, publication: Publication, size: int) -> None:
         await (asyncio.sleep(0) if self._pause is None else self._pause(size))
@@ -252,6 +328,7 @@ class Compactor:
             if ready and (full or old is segments[-1] or old.number - ready[0].number >= paging.PAGE_SEGMENTS):
                 await publication.publish(ready, grace, partial(self._check_allowed, ready[-1]))
                 self._result.segments += len(ready)
+                self._cleaned_bytes += sum(self._sizes.get(each.number, 0) for each in ready)
                 self._result.removed += removed
                 self._result.bytes_written += written
                 ready, removed, written = [], 0, 0
@@ -301,4 +378,4 @@ class Compactor:
             entries = segment.survivors.entries
         ledger_id, first = NO_LEDGER if writer.ledger is None else writer.ledger.id, segment.first
         truncated = await self._history.records_before(segment, first)
-        return Survivors(ledger_id, writer.blocks, writer.records, entries, first.entry, first.slot, truncated)
+        return Survivors(ledger_id, writer.blocks, writer.records, entries, *segment.address(first), truncated)

@@ -16,6 +16,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from ...errors import NoSuchRecord, RecordRefused, StreamMetadataError
@@ -89,7 +90,8 @@ class Leftovers:
         """Return the metadata operation that schedules the old ledgers of newly compacted segments for deletion after
         `grace` seconds."""
         name = f"{REPLACED}_{now_ms}_{math.ceil(grace * 1000)}_{segments[0].stored_ledger_id}"
-        return Create(f"{self._paths.compaction}/{name}", b"\n".join(map(encode_segment, segments)))
+        brief = (replace(each, merged=each.merged and each.merged._replace(table=b"")) for each in segments)
+        return Create(f"{self._paths.compaction}/{name}", b"\n".join(map(encode_segment, brief)))
 
     async def guard(self, exists: Check) -> Check | None:
         """Return a version check that makes compaction's metadata transactions fail once deletion of the stream begins.

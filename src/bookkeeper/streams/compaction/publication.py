@@ -1,4 +1,4 @@
-"""Commits a compaction by pointing the segments' metadata to the compacted ledgers (spec streams §10.7).
+"""Commits a compaction or a merge by pointing the segments' metadata to the new ledgers (spec streams §10.7, §10.8).
 
 Each commit changes the version of the stream's truncation record. Every operation that rewrites the metadata of
 completed segments checks that version, so concurrent operations cannot undo each other's changes.
@@ -110,56 +110,67 @@ class Publication:
 
     async def publish(
         self, segments: Sequence[SegmentMetadata], grace: float, check: Callable[[], Awaitable[None]]
-    ) -> None:
-        """Replace segments' metadata with their compacted versions, in one metadata transaction if they fit. `check` is
-        awaited before each transaction, and may raise to prevent it."""
+    ) -> bool:
+        """Replace segments' metadata with their rewritten versions, in one metadata transaction if they fit. `check` is
+        awaited before each transaction, and may raise to prevent it. Return False if all were truncated instead."""
         for _ in range(MAX_ATTEMPTS):
             guard, (mark, named) = await self._guard(), await self.current()
             if not (segments := [each for each in segments if each.number in self._expected]):
-                return
+                return False
             await check()
             now_ms = self._latest_ms()
             new = {each.number: _dated(each, now_ms) for each in segments}
             changes = [guard, mark.write(), *self._pages(named, new), *self._moves(segments, now_ms, grace)]
             if (half := len(segments) // 2) and not self._tree.limits.hold(changes):
                 await self.publish(segments[:half], grace, check)
-                await self.publish(segments[half:], grace, check)
-                return
+                return await self.publish(segments[half:], grace, check)
             try:
                 await self._tree.commit(changes)
             except RecordRefused as error:
                 if isinstance(error, RecordChanged) or error.path.startswith(self._paths.segments):
                     continue  # the mark has changed, or a writer has moved the records into a page
                 raise
-            self._expected |= new
+            for each in new.values():
+                for old in self._replaced_by(each):
+                    del self._expected[old.number]
+                self._expected[each.number] = each
             self._drafts = {key: source for key, source in self._drafts.items() if source.number not in new}
-            return
+            return True
         raise Overtaken("it has too many concurrent truncations")
 
     def _pages(self, named: Named, new: Mapping[int, SegmentMetadata]) -> list[Operation]:
         """Return the operations that store compacted segments' metadata, with many segments per node (a page)."""
-        first, last, size = min(new), max(new), paging.PAGE_SEGMENTS
+        first, last = min(new), new[max(new)].last_number
         old = {
             name: some
             for name, some in named.items()
-            if some[0].number <= last and some[-1].number + bool(some[-1].cleaned and len(some) < size) >= first
+            if some[0].number <= last and some[-1].last_number + _has_room(some) >= first
         }
-        segments = [new.get(each.number, each) for each in chain.from_iterable(old.values())]
-        pages = (paging.create_page(self._paths, segments[at : at + size]) for at in range(0, len(segments), size))
-        return [*(Delete(self._paths.segment(name)) for name in old), *pages]
+        absorbed = {part.number for each in new.values() for part in self._replaced_by(each)[1:]}
+        kept = [new.get(each.number, each) for each in chain.from_iterable(old.values()) if each.number not in absorbed]
+        return [*(Delete(self._paths.segment(name)) for name in old), *paging.create_pages(self._paths, kept)]
+
+    def _replaced_by(self, segment: SegmentMetadata) -> list[SegmentMetadata]:
+        parts = [self._expected[segment.number]]
+        while parts[-1].last_number < segment.last_number:
+            parts.append(self._expected[parts[-1].last_number + 1])
+        return parts
 
     def _moves(self, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> list[Operation]:
         """Return the metadata operations that mark compacted ledgers as in use and schedule the originals' deletion."""
-        moved = [each for each in segments if each.stored_ledger_id != self._expected[each.number].stored_ledger_id]
+        moved = [each for each in segments if each.survivors != self._expected[each.number].survivors]
         used = (each.stored_ledger_id for each in moved if each.stored_ledger_id is not None)
         changes: list[Operation] = [Delete(self._leftovers.draft_path(each)) for each in used]
-        if moved:
-            changes.append(self._leftovers.replaced([self._expected[each.number] for each in moved], now_ms, grace))
+        if old := [part for each in moved for part in self._replaced_by(each) if part.stored_ledger_id is not None]:
+            changes.append(self._leftovers.replaced(old, now_ms, grace))
         return changes
 
 
+def _has_room(page: Sequence[SegmentMetadata]) -> bool:
+    return page[-1].cleaned is not None and page[-1].merged is None and len(page) < paging.PAGE_SEGMENTS
+
+
 def _dated(segment: SegmentMetadata, now_ms: int) -> SegmentMetadata:
-    assert segment.cleaned is not None
-    if segment.cleaned.time_ms != UNPUBLISHED:
+    if segment.cleaned is None or segment.cleaned.time_ms != UNPUBLISHED:
         return segment
     return replace(segment, cleaned=segment.cleaned._replace(time_ms=now_ms))

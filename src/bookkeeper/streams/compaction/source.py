@@ -57,10 +57,10 @@ class Source:
         """Yield a segment's retained records. Raises `StreamStateError` if they do not match its metadata."""
         if segment.survivors is not None and not segment.survivors.records:
             return
-        first, kept = segment.first, segment.survivors
-        expected = 0 if kept or not first.entry else None
+        first, kept = segment.address(segment.first), segment.survivors
+        expected = 0 if kept or not first[0] else None
         async with await self._store.open(segment) as ledger:
-            bounds = (first.entry, ledger.last_add_confirmed) if kept is None else (0, kept.blocks - 1)
+            bounds = (first[0], ledger.last_add_confirmed) if kept is None else (0, kept.blocks - 1)
             if not ledger.closed or (bounds[0] > bounds[1] and segment.records):
                 raise _inconsistent(segment)
             if bounds[0] > bounds[1]:
@@ -72,7 +72,7 @@ class Source:
                     if block.entries and (expected not in (None, block.before) or end > segment.stored_records):
                         raise _inconsistent(segment)
                     expected = end if block.entries else expected
-                    for start in range(block.index_of(first.entry, first.slot), len(block.entries), STEP_RECORDS):
+                    for start in range(block.index_of(*first), len(block.entries), STEP_RECORDS):
                         await self._step(min(len(block.entries) - start, STEP_RECORDS))
                         yield block.part(start, start + STEP_RECORDS)
                     await self._step(8)  # an entry costs about as much as this many records
@@ -120,6 +120,6 @@ class Source:
 
 def _inconsistent(segment: SegmentMetadata) -> StreamStateError:
     return StreamStateError(
-        f"cannot compact segment {segment.number}: ledger {segment.stored_ledger_id} does not match its metadata; run "
+        f"cannot rewrite segment {segment.number}: ledger {segment.stored_ledger_id} does not match its metadata; run "
         "`bookkeeper stream verify`"
     )

@@ -56,6 +56,12 @@ class Block(NamedTuple):
         """Return the block's records whose position before compaction was at or after `entry` and `slot`."""
         return self.part(self.index_of(entry, slot), len(self.entries))
 
+    def shifted(self, entries: int, records: int) -> Block:
+        """Return the block as part of a merged segment in which this many entries and records precede its own."""
+        return self._replace(
+            entries=[each + entries for each in self.entries], records=self.records.renumbered(records)
+        )
+
     def by_entry(self) -> Iterator[tuple[int, StoredRecords]]:
         """Yield each original entry id with its records."""
         start = 0

@@ -17,11 +17,13 @@ The others, by version; those in brackets are there once the segment is complete
 From version 4 on entries have envelopes (`entry`).
 
 Compaction appends `;compacted;` and the fields of `Cleaned`, then those of `Survivors` if it has rewritten the segment.
+Merging then appends `;merged;` and the fields of `Merged` and `Survivors`, which compaction omits in that case.
 Java and earlier releases cannot parse such a record, so they fail instead of misreading the segment.
 """
 
 from __future__ import annotations
 
+import builtins
 import re
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -29,6 +31,7 @@ from typing import NamedTuple, Self
 
 from ..dlsn import DLSN, UNTAGGED, position_type
 from ..errors import SegmentFormatError, UnsupportedVersionError
+from .members import Members, decode_members
 
 LATEST_VERSION = 5
 FIRST_NUMBERED = 2
@@ -52,6 +55,7 @@ MAX_RECORDS = (1 << 31) - 1
 
 NO_LEDGER = -1
 _COMPACTED = b";compacted;"
+_MERGED = b";merged;"
 
 _FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11)}
 """The field counts of an in-progress and of a completed segment, by version."""
@@ -97,6 +101,22 @@ class Survivors(NamedTuple):
     """The number of original records before that position."""
 
 
+class Merged(NamedTuple):
+    """The state of a segment that replaces several consecutive ones, its members."""
+
+    members: int
+    level: int
+    """How many rounds of merging by count it has passed, which bounds how often its records are copied."""
+    first_completed_ms: int
+    """The earliest completion time of a member."""
+    bytes: int
+    """The size of the ledger that holds it."""
+    member_bytes: int
+    """The total size of the members' own ledgers, which size limits count if it is lower."""
+    table: builtins.bytes
+    """The encoded `Members`."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentMetadata:
     """One segment of a stream. Times are milliseconds since 1970."""
@@ -124,7 +144,89 @@ class SegmentMetadata:
     cleaned: Cleaned | None = None
     """Set once compaction has processed the segment."""
     survivors: Survivors | None = None
-    """Set once compaction has removed records. The other fields still describe the original segment."""
+    """Set once compaction or merging has copied the records. The other fields still describe the original segment."""
+    merged: Merged | None = None
+    """Set if it replaces several segments. `number` and `ledger_id` are then the first one's, and the fields count
+    entries and records through all of them. Positions do not change: `position` and `address` convert."""
+
+    @property
+    def last_number(self) -> int:
+        """The highest segment number that it stands for; `number` unless it is merged."""
+        return self.number if self.merged is None else self.number + self.merged.members - 1
+
+    @property
+    def following(self) -> DLSN:
+        """The position at which the next segment starts."""
+        return DLSN(self.last_number + 1, 0, 0)
+
+    @property
+    def members(self) -> Members:
+        """The table of a merged segment. Raises `SegmentFormatError`."""
+        assert self.merged is not None
+        return decode_members(self.merged.table, self.merged.members)
+
+    def position(self, entry: int, slot: int = 0) -> DLSN:
+        """Return the untagged position of one of the segment's entries and slots."""
+        if self.merged is None or not entry:
+            return DLSN(self.number, entry, slot)
+        index = (members := self.members).at_entry(entry)
+        return DLSN(self.number + index, entry - members.entries[index], slot)
+
+    def address(self, position: DLSN) -> tuple[int, int]:
+        """Return the segment's entry and slot at a position; the inverse of `position`. Unless the segment is merged,
+        the position must not be in a later one."""
+        if position.segment < self.number:
+            return 0, 0
+        if self.merged is None or position == (self.number, 0, 0):
+            return position.entry, position.slot
+        starts, index = self.members.entries, position.segment - self.number
+        if index >= self.merged.members:
+            return starts[-1], 0
+        entry = starts[index] + position.entry
+        return min(max((entry, position.slot), (starts[index], 0)), (starts[index + 1], 0))
+
+    def ledger_of(self, number: int) -> int:
+        """Return the id of the ledger in which a segment that this one stands for was written, which identifies it."""
+        return self.ledger_id if number == self.number else self.members.ledger_ids[number - self.number]
+
+    def member(self, number: int) -> Self:
+        """Return one of the segments that this one stands for, as it was written. If this one is merged, the result has
+        the times and transaction ids of the whole, and its ledger may be deleted."""
+        if self.merged is None:
+            return self
+        index, members = number - self.number, self.members
+        return replace(
+            self,
+            number=number,
+            ledger_id=members.ledger_ids[index],
+            records=members.records[index + 1] - members.records[index],
+            start_sequence_id=self.start_sequence_id + members.records[index],
+            status=self.status & ~3,
+            last_entry=members.last_entries[index],
+            last_slot=members.last_slots[index],
+            cleaned=None,
+            survivors=None,
+            merged=None,
+        )
+
+    def holds(self, other: SegmentMetadata) -> bool:
+        """Return whether this is a version of the segment `other`, or has absorbed it by a merge."""
+        if self.merged is None:
+            return self.ledger_id == other.ledger_id and other.merged is None
+        within = self.number <= other.number and other.last_number <= self.last_number
+        return within and self.ledger_of(other.number) == other.ledger_id
+
+    @property
+    def stored_bytes(self) -> int | None:
+        """The size of the ledger that holds it; None unless compaction or merging has recorded that."""
+        known = self.cleaned or self.merged
+        return None if known is None else known.bytes
+
+    @property
+    def counted_bytes(self) -> int | None:
+        """`stored_bytes` for size limits, which ignore any growth by merging so that nothing expires earlier."""
+        size = self.stored_bytes
+        return size if size is None or self.merged is None else min(size, self.merged.member_bytes)
 
     @property
     def stored_ledger_id(self) -> int | None:
@@ -179,14 +281,14 @@ class SegmentMetadata:
         """The position of the segment's first retained record."""
         if self.truncation is Truncation.ACTIVE:
             return DLSN(self.number, 0, 0)
-        return DLSN(self.number, self.min_entry, self.min_slot)
+        return self.position(self.min_entry, self.min_slot)
 
     @property
     def end(self) -> DLSN:
         """A position after all records of a completed segment."""
         if self.last_entry < 0:
-            return DLSN(self.number + 1, 0, 0)
-        return DLSN(self.number, self.last_entry, self.last_slot + 1)
+            return self.following
+        return self.position(self.last_entry, self.last_slot + 1)
 
     @property
     def order(self) -> tuple[int, int, bool]:
@@ -214,8 +316,8 @@ class SegmentMetadata:
         """Return a copy marked as truncated up to the position `before`, or as fully truncated if `before` is None."""
         if before is None:
             return replace(self, status=self.status & ~3 | Truncation.TRUNCATED)
-        status = self.status & ~3 | Truncation.PARTLY
-        return replace(self, status=status, min_entry=before.entry, min_slot=before.slot)
+        entry, slot = self.address(before)
+        return replace(self, status=self.status & ~3 | Truncation.PARTLY, min_entry=entry, min_slot=slot)
 
 
 def encode_segment(segment: SegmentMetadata) -> bytes:
@@ -236,8 +338,14 @@ def encode_segment(segment: SegmentMetadata) -> bytes:
         fields += [segment.min_entry, segment.min_slot]
     if version >= FIRST_WITH_SEQUENCE:
         fields.append(segment.start_sequence_id)
-    parts = [fields] if segment.cleaned is None else [fields, [*segment.cleaned, *(segment.survivors or ())]]
-    return _COMPACTED.join(";".join(map(str, part)).encode("ascii") for part in parts)
+    data, merged, survivors = _joined(*fields), segment.merged, segment.survivors or ()
+    if segment.cleaned is not None:
+        data += _COMPACTED + _joined(*segment.cleaned, *(() if merged else survivors))
+    return data if merged is None else data + _MERGED + _joined(*merged[:-1], *survivors) + b";" + merged.table
+
+
+def _joined(*fields: int) -> bytes:
+    return ";".join(map(str, fields)).encode("ascii")
 
 
 def _check(segment: SegmentMetadata) -> None:
@@ -254,6 +362,7 @@ def _check(segment: SegmentMetadata) -> None:
 
 def decode_segment(data: bytes) -> SegmentMetadata:
     """Parse a segment's metadata record. Raises `SegmentFormatError`, `UnsupportedVersionError`."""
+    data, is_merged, merging = data.partition(_MERGED)
     data, compacted, extension = data.partition(_COMPACTED)
     fields = _numbers(data)
     packed = fields[0]
@@ -278,7 +387,19 @@ def decode_segment(data: bytes) -> SegmentMetadata:
     if version >= FIRST_WITH_SEQUENCE:
         found["start_sequence_id"] = next(rest)
     cleaned, survivors = _compaction(_numbers(extension), completed) if compacted else (None, None)
-    return SegmentMetadata(version=version, completed=completed, cleaned=cleaned, survivors=survivors, **found)
+    merged, survivors = _merging(merging, completed) if is_merged else (None, survivors)
+    return SegmentMetadata(
+        version=version, completed=completed, cleaned=cleaned, survivors=survivors, merged=merged, **found
+    )
+
+
+def _merging(data: bytes, completed: bool) -> tuple[Merged, Survivors]:
+    numbers, _, table = data.rpartition(b";")
+    fields = _numbers(numbers)
+    if not completed or len(fields) != len(Merged._fields) - 1 + len(Survivors._fields) or fields[0] < 2:
+        raise SegmentFormatError("the metadata of a merged segment is damaged, or needs a newer client")
+    members, level, first_completed_ms, size, member_bytes, *survivors = fields
+    return Merged(members, level, first_completed_ms, size, member_bytes, table), Survivors(*survivors)
 
 
 def _compaction(fields: list[int], completed: bool) -> tuple[Cleaned, Survivors | None]:

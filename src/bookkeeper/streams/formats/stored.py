@@ -102,6 +102,11 @@ class StoredRecords(Sequence[StoredRecord]):
             return self
         return self.where(at >= slot and each >= txid for at, each in zip(self.slots, self.txids, strict=True))
 
+    def renumbered(self, shift: int) -> StoredRecords:
+        """Return the records with `shift` added to their numbers in the segment."""
+        positions = [each + shift for each in self.positions]
+        return StoredRecords(self.slots, self.flags, positions, self.txids, self.payloads)
+
     def not_below(self, txid: int) -> StoredRecords:
         """Return the records with their transaction ids raised to at least `txid`."""
         return StoredRecords(

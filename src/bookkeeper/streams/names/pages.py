@@ -1,6 +1,7 @@
 """Pages: the metadata of consecutive completed segments, stored as one record (spec streams §4.5). No I/O.
 
     ledgers/logrecs_<first number>_<last number>_page    `HEADER`, then one segment record per line
+    ledgers/logrecs_<first number>_<last number>_merged_page    `MERGED_HEADER`, then one merged segment (§10.8)
 
 A page stays in the segment list, and its header reads as segment version 255. A client that does not know pages
 therefore fails on it, and cannot take the remaining segments for the whole stream.
@@ -15,17 +16,23 @@ from ...errors import StreamMetadataError
 from .paths import completed_name
 
 HEADER = b"255;segment page v1, needs a newer client"
+MERGED_HEADER = b"255;merged segment v1, needs a newer client"
 SUFFIX = "_page"
+MERGED_SUFFIX = f"_merged{SUFFIX}"
 
-_NAME = re.compile(r"logrecs_(\d{18})_(\d{18})_page\Z", re.ASCII)
+_NAME = re.compile(r"logrecs_(\d{18})_(\d{18})(?:_merged)?_page\Z", re.ASCII)
 
 
-def page_name(first: int, last: int) -> str:
-    return f"{completed_name(first)}_{last:018d}{SUFFIX}"
+def page_name(first: int, last: int, *, merged: bool = False) -> str:
+    return f"{completed_name(first)}_{last:018d}{MERGED_SUFFIX if merged else SUFFIX}"
 
 
 def is_page(name: str) -> bool:
     return name.endswith(SUFFIX)
+
+
+def is_merged(name: str) -> bool:
+    return name.endswith(MERGED_SUFFIX)
 
 
 def page_numbers(name: str) -> range:
@@ -38,13 +45,18 @@ def page_numbers(name: str) -> range:
 
 
 def count_segments(names: Sequence[str]) -> int:
-    """Count the segments that these metadata node names stand for. A page node holds many."""
+    """Count the segments that these metadata node names stand for. A merged segment counts once."""
+    return count_numbers(names) - sum(len(page_numbers(name)) - 1 for name in names if is_merged(name))
+
+
+def count_numbers(names: Sequence[str]) -> int:
+    """Count the segment numbers that these metadata node names stand for."""
     pages = filter(is_page, names) if SUFFIX in "".join(names) else ()  # most lists have none
     return len(names) + sum(len(page_numbers(name)) - 1 for name in pages)
 
 
-def encode_page(records: Sequence[bytes]) -> bytes:
-    return b"\n".join([HEADER, *records])
+def encode_page(records: Sequence[bytes], *, merged: bool = False) -> bytes:
+    return b"\n".join([MERGED_HEADER if merged else HEADER, *records])
 
 
 def segment_records(name: str, data: bytes) -> list[bytes]:
@@ -52,8 +64,8 @@ def segment_records(name: str, data: bytes) -> list[bytes]:
     if not is_page(name):
         return [data]
     header, *records = data.split(b"\n")
-    if header != HEADER:
+    if header != (MERGED_HEADER if is_merged(name) else HEADER):
         raise StreamMetadataError(f"segment page {name} has the unknown header {header[:60]!r}; upgrade this client")
-    if len(records) != len(page_numbers(name)):
+    if len(records) != count_segments([name]):
         raise StreamMetadataError(f"segment page {name} is damaged: it has {len(records)} records")
     return records

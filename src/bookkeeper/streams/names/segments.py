@@ -59,9 +59,24 @@ class SegmentCodec(Generic[S]):
     """Returns 0 for the oldest format, which has no segment numbers."""
     order: Callable[[S], Any]
     """Sort key: by number, and where two have the same, the one in progress first."""
+    further: Callable[[S], int] = lambda _: 0
+    """Returns how many numbers after its own a merged segment stands for."""
+
+    def last_number(self, segment: S) -> int:
+        return self.number(segment) + self.further(segment)
+
+    def cover(self, segments: Sequence[S], numbers: range) -> bool:
+        """Return whether these segments stand for exactly these numbers, in order."""
+        starts = [*map(self.number, segments), numbers.stop]
+        return starts == [numbers.start, *(self.last_number(each) + 1 for each in segments)]
 
 
-CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
+CODEC = SegmentCodec(
+    decode_segment,
+    number=lambda segment: segment.number,
+    order=lambda segment: segment.order,
+    further=lambda segment: segment.last_number - segment.number,
+)
 
 
 class _Vanished(Exception):
@@ -187,7 +202,7 @@ class SegmentList(Generic[S]):
         part = around(ordered, index, focus.ahead)
         segments = list(chain.from_iterable((await self._records(ordered[part])).values()))
         first, last = numbers_of(ordered[part.start]), numbers_of(ordered[part.stop - 1])
-        if [*map(self._codec.number, segments)] != [*range(first.start, last.stop)]:
+        if not self._codec.cover(segments, range(first.start, last.stop)):
             return None
         return Window(segments, at_start=part.start == 0, at_end=part.stop == len(ordered), total=count_segments(names))
 
@@ -213,7 +228,7 @@ class SegmentList(Generic[S]):
         if known is not None and known[0] == data:
             return known[1]
         segments = [*map(self._codec.decode, segment_records(name, data))]
-        if [*map(self._codec.number, segments)] != [*page_numbers(name)]:
+        if not self._codec.cover(segments, page_numbers(name)):
             raise StreamStateError(f"stream {self._paths.name}: the segments in page {name} do not match its name")
         self._pages[name] = data, segments
         await asyncio.sleep(0)  # decoding thousands of pages must not stall the event loop
@@ -223,8 +238,8 @@ class SegmentList(Generic[S]):
         return dict(sorted(records.items(), key=lambda record: self._codec.order(record[1][0])))
 
     def _check_gaps(self, records: list[list[S]]) -> None:
-        number = self._codec.number
-        spans = [(first, number(segments[-1])) for segments in records if (first := number(segments[0]))]
+        number, last = self._codec.number, self._codec.last_number
+        spans = [(first, last(segments[-1])) for segments in records if (first := number(segments[0]))]
         for (_, before), (after, _) in pairwise(spans):
             if after - before not in (0, 1):
                 raise StreamStateError(f"stream {self._paths.name}: segment {after} follows {before}; some are missing")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from .pages import count_segments, is_page, page_name, page_numbers
+from .pages import count_numbers, is_page, page_name, page_numbers
 from .paths import COMPLETED, completed_name, inprogress_name
 
 S = TypeVar("S")
@@ -23,8 +23,8 @@ SHORT = 32
 MARGIN = 3
 """Records on each side of the focus. A writer that reopens needs its last two segments and their predecessor."""
 
-_NAME = re.compile(r"(?:logrecs|inprogress)_\d{18}|logrecs_\d{18}_\d{18}_page", re.ASCII)
-_LENGTHS = {len(completed_name(1)), len(page_name(1, 1))}
+_NAME = re.compile(r"(?:logrecs|inprogress)_\d{18}|logrecs_\d{18}_\d{18}(?:_merged)?_page", re.ASCII)
+_LENGTHS = {len(completed_name(1)), len(page_name(1, 1)), len(page_name(1, 1, merged=True))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ def by_number(names: Sequence[str]) -> list[str] | None:
     if len(completed) <= SHORT or in_progress >= MARGIN or not _LENGTHS.issuperset(map(len, completed)):
         return None
     first, last = numbers_of(completed[0]), numbers_of(completed[-1])
-    if not (first and last) or last.stop - first.start != count_segments(completed):
+    if not (first and last) or last.stop - first.start != count_numbers(completed):
         return None
     following = [inprogress_name(last.stop + offset) for offset in range(in_progress)]
     return [*completed, *following] if following == [*names[:in_progress]] else None

@@ -17,6 +17,7 @@ from ..errors import EndOfStreamError, TxidOrderError
 from ..formats.records import END_TXID
 from ..formats.segment import MAX_RECORDS, SegmentMetadata
 from ..segments import StreamState, next_number, start_sequence_id
+from ..tags import ledger_ids
 
 UNSTAMPED = 0
 """The stored transaction id of records that get theirs when they are published."""
@@ -129,7 +130,7 @@ def already_there(state: StreamState, drafts: Sequence[SegmentDraft]) -> tuple[i
     """Detect a repeated commit: if the staged ledgers are already segments of the stream, return their first and last
     segment number. Return None if none of them is, and raise `IncorrectParameterError` if only some are."""
     wanted = {draft.ledger_id for draft in drafts}
-    found = [segment.number for segment in state.segments if segment.ledger_id in wanted]
+    found = [number for number, ledger_id in ledger_ids(state.segments) if ledger_id in wanted]
     if not found:
         return None
     if len(found) < len(wanted):

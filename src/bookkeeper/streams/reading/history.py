@@ -1,7 +1,7 @@
 """The records of a stream wherever they are stored: in ledgers, or in the files of offloaded segments.
 
 A segment's ledger is always tried first. If it fails, even halfway through, the offload index is read again and the
-read continues in the file. If compaction has replaced the ledger, the read continues in the new one.
+read continues in the file. If compaction or merging has replaced the ledger, the read continues in the new one.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ from ..retention.offloaded import Offloaded, OffloadIndex
 from ..rows.schema import StreamSchema
 from ..segments import SegmentStore
 from ..tags import first_unseen, has_issuer
-from .compacted import Blocks, CompactedSegment, original_entries
+from .compacted import CompactedSegment, Original, Regrouping, originals
 from .search import decode_stored, find_in_ledger
-from .segment_list import after, lacks_number, numbered, retained
+from .segment_list import after, lacks_number, numbered, still_retained, version_of
 
 T = TypeVar("T")
 
 Entries = AsyncGenerator[tuple[int, StoredRecords], None]
+Originals = AsyncGenerator[Original, None]
 
 ARCHIVE_SEEK_ENTRIES = 32
 """A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
@@ -130,10 +131,10 @@ class History:
         if not lacks_number(segment) or not lacks_number(segment := numbered(segments, segment)):
             return segment
         start = DLSN(segment.number, 0, 0)
-        current = {each.ledger_id: each for each in await self.near(start)}
-        if (own := current.get(segment.ledger_id, segment)).completed:
-            return replace(segment, start_sequence_id=own.sequence_id)
-        before = next(current.get(each.ledger_id, each) for each in segments if each.number == segment.number - 1)
+        current = await self.near(start)
+        if (own := version_of(current, segment) or segment).completed:
+            return replace(segment, start_sequence_id=own.member(segment.number).sequence_id)
+        before = next(version_of(current, each) or each for each in segments if each.last_number == segment.number - 1)
         if (first := (await self.numbered(segments, before)).sequence_id) < 0:  # an old format, without sequence ids
             return replace(segment, start_sequence_id=0)
         try:
@@ -157,7 +158,7 @@ class History:
         for listed in segments:
             if lacks_number(segment := numbered(segments, listed)):
                 with suppress(NoSuchLedgerOnMetadataError):  # removed as empty, or deleted by retention
-                    if await self.records_before(segment, DLSN(segment.number + 1, 0, 0)):
+                    if await self.records_before(segment, segment.following):
                         segment = await self.numbered(segments, segment)
             if segment.sequence_id >= 0:
                 found.append(segment)
@@ -165,26 +166,32 @@ class History:
 
     async def is_listed(self, segment: SegmentMetadata) -> bool:
         """Return whether a segment is still part of the stream: neither truncated nor removed as empty."""
-        return any(each.ledger_id == segment.ledger_id for each in retained(await self.segments()))
+        return still_retained(await self.segments(), segment) is not None
 
     async def replacement(self, segment: SegmentMetadata) -> SegmentMetadata | None:
-        """Return a segment's current metadata if compaction has replaced its ledger since, else None."""
+        """Return a segment's current metadata if compaction has replaced its ledger since, or the segment into which it
+        was merged, else None."""
         if self.catalog is None or self.catalog.was_compacted is None or not await self.catalog.was_compacted():
             return None
         for each in await self.store.listed(Focus(segment.number)):
-            if each.ledger_id == segment.ledger_id and each.survivors not in (None, segment.survivors):
+            if each.holds(segment) and each.survivors not in (None, segment.survivors):
                 return each
         return None
 
-    async def _compacted(self, segment: SegmentMetadata, query: Callable[[CompactedSegment], Awaitable[T]]) -> T:
-        """Return the result of `query` on a compacted segment, retrying if a later compaction replaced its ledger."""
+    async def _compacted(
+        self,
+        segment: SegmentMetadata,
+        query: Callable[[CompactedSegment], Awaitable[T]],
+        stored: SegmentMetadata | None = None,
+    ) -> T:
+        """Return the result of `query` on a rewritten segment, or on its replacement `stored`. Retries if that ledger
+        was replaced too."""
         while True:
             try:
-                return await query(CompactedSegment(self.store, segment))
+                return await query(CompactedSegment(self.store, stored or segment, segment))
             except BKError:
-                if (newer := await self.replacement(segment)) is None:
+                if (stored := await self.replacement(stored or segment)) is None:
                     raise
-                segment = newer
 
     async def _continuation(self, segment: SegmentMetadata, start: DLSN) -> SegmentMetadata | None:
         """Return a segment's new metadata after compaction replaced its ledger, so that a read can continue at `start`.
@@ -194,18 +201,26 @@ class History:
             return None
         return newer
 
-    async def _survivors(self, segment: SegmentMetadata, start: DLSN) -> Blocks:
-        while True:
+    async def _survivors(self, segment: SegmentMetadata, start: DLSN, last: int) -> Originals:
+        """Yield a rewritten segment's entries from `start` to the end of the segment number `last`."""
+        regrouping = Regrouping()
+        while start.segment <= last:
             try:
                 async with aclosing(CompactedSegment(self.store, segment).blocks(start)) as blocks:
                     async for block in blocks:
-                        start = DLSN(segment.number, block.entries[-1], block.records.slots[-1] + 1)
-                        yield block
-                return
+                        start = segment.position(block.entries[-1], block.records.slots[-1] + 1)
+                        for each in regrouping.add(originals(segment, block), block.continued):
+                            if each[0].number > last:
+                                return
+                            yield each
+                break
             except BKError:
                 if (newer := await self._continuation(segment, start)) is None:
                     raise
                 segment = newer
+        for each in regrouping.unfinished:
+            if each[0].number <= last:
+                yield each
 
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the offloaded copy of a segment whose ledger failed with `error`. Without one, raise that error."""
@@ -236,16 +251,17 @@ class History:
 
     def entries(
         self, segment: SegmentMetadata, start: DLSN, *, tail: bool, on_wait: Callable[[], None] = lambda: None
-    ) -> Entries:
-        """Yield a segment's entries, starting with the one that holds `start`. After the last visible entry of an open
-        segment, call `on_wait` and wait for more if `tail` is set; otherwise raise `StillOpen`."""
+    ) -> Originals:
+        """Yield a segment's entries as they were written, starting with the one that holds `start`. After the last
+        visible entry of an open segment, call `on_wait` and wait for more if `tail` is set; otherwise raise
+        `StillOpen`."""
         if segment.survivors is not None:
-            return original_entries(self._survivors(segment, start))
+            return self._survivors(segment, start, segment.last_number)
         return self._original(segment, start, tail, on_wait)
 
     async def _original(
         self, segment: SegmentMetadata, start: DLSN, tail: bool, on_wait: Callable[[], None]
-    ) -> Entries:
+    ) -> Originals:
         last = -1
         try:
             async with await self.store.open(segment) as ledger:
@@ -260,23 +276,27 @@ class History:
                     async with aclosing((ledger.tail if tail else ledger.entries)(start.entry)) as entries:
                         async for entry in entries:
                             last = entry.entry_id
-                            yield last, decode_stored(segment, entry)
+                            yield segment, last, decode_stored(segment, entry)
                             if not closed and last >= ledger.last_add_confirmed:
                                 on_wait()
             if not (closed or tail):
                 raise StillOpen
         except BKError as error:
             newer = await self._continuation(segment, start := max(start, DLSN(segment.number, last + 1, 0)))
-            rest = self.archived(segment, start, error) if newer is None else self.entries(newer, start, tail=False)
-            async with aclosing(rest):
-                async for each in rest:
-                    yield each
+            if newer is None:
+                async with aclosing(self.archived(segment, start, error)) as archived:
+                    async for last, stored in archived:
+                        yield segment, last, stored
+            else:
+                async with aclosing(self._survivors(newer, start, segment.number)) as rest:
+                    async for each in rest:
+                        yield each
 
     async def records_before(self, segment: SegmentMetadata, position: DLSN) -> int:
         """Count a segment's visible user records before a position, including those that compaction has removed."""
         if position <= DLSN(segment.number, 0, 0):
             return 0
-        if segment.completed and position.segment > segment.number:
+        if segment.completed and position.segment > segment.last_number:
             return segment.records
         if segment.survivors is not None:
             return await self._compacted(segment, lambda each: each.records_before(position))
@@ -289,7 +309,7 @@ class History:
                 stored = decode_stored(segment, await ledger.read_entry(end - 1 if beyond else position.entry))
         except BKError as error:
             if newer := await self.replacement(segment):
-                return await self.records_before(newer, position)
+                return await self._compacted(segment, lambda each: each.records_before(position), newer)
             async with aclosing(self.archived(segment, position, error)) as entries:
                 found = await anext(entries, None)
             return segment.records if found is None else found[1].positions[0] - 1
@@ -321,7 +341,7 @@ class History:
             return await self._search(segment, lambda stored: stored.txids, txid)
         except BKError as error:
             if newer := await self.replacement(segment):
-                return await self.find_txid(newer, txid)
+                return await self._compacted(segment, lambda each: each.find_txid(txid), newer)
             return await find_txid(*await self._copy(segment, error), txid) or segment.end
 
     async def find_record(self, segment: SegmentMetadata, number: int) -> DLSN:
@@ -332,7 +352,7 @@ class History:
             return await self._search(segment, lambda stored: stored.positions, number)
         except BKError as error:
             if newer := await self.replacement(segment):
-                return await self.find_record(newer, number)
+                return await self._compacted(segment, lambda each: each.find_record(number), newer)
             async with aclosing(await self.seek_archived(segment, number, error)) as entries:
                 async for entry, stored in entries:
                     if stored.positions[-1] >= number:
@@ -355,7 +375,7 @@ def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
     newest = window[-1:] if window.at_start else window
     return (
         (window.at_start or window[0].number < position.segment)
-        and (window.at_end or position.segment <= window[-1].number)
+        and (window.at_end or position.segment <= window[-1].last_number)
         and all(segment.truncation is Truncation.ACTIVE for segment in newest)
         and first_unseen(window, position) is None
         and (position.tag is None or window.at_start or has_issuer(window, position))

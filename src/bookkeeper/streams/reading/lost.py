@@ -21,6 +21,7 @@ from ..errors import CorruptEntryError
 from ..formats.blocks import Block, decode_block
 from ..formats.entry import decode_entry
 from ..formats.segment import SegmentMetadata
+from ..tags import tagged_in
 from .history import visible_end
 from .search import decode_stored
 
@@ -58,7 +59,7 @@ def lost_ledger(
     """Describe the records lost from `start` to the end of a segment whose whole ledger is lost. `before` is the
     number of the segment's records that precede `start`, if known."""
     through = segment.records if segment.completed else None
-    return _lost(segment, start, DLSN(segment.number + 1, 0, 0), before, through, reason)
+    return _lost(segment, start, segment.following, before, through, reason)
 
 
 async def lost_entries(
@@ -111,21 +112,23 @@ async def salvage(
                 raise
             continue
         records = block.records
-        if is_lost and (first := DLSN(segment.number, block.entries[0], records.slots[0])) > start:
+        if is_lost and (first := segment.position(block.entries[0], records.slots[0])) > start:
             yield _lost(segment, start, first, before, records.positions[0] - 1, reason)
-        yield block.since(start.entry, start.slot)
-        start = max(start, DLSN(segment.number, block.entries[-1], records.slots[-1] + 1))
+        yield block.since(*segment.address(start))
+        start = max(start, segment.position(block.entries[-1], records.slots[-1] + 1))
         before, is_lost = records.positions[-1], False
     if is_lost:
-        yield _lost(segment, start, start.next_segment(), before, segment.records, reason)
+        yield _lost(segment, start, segment.following, before, segment.records, reason)
 
 
 def _lost(
     segment: SegmentMetadata, start: DLSN, end: DLSN, before: int | None, through: int | None, reason: str
 ) -> LostRecords:
-    base, kind = segment.sequence_id, segment.position_type
+    base = segment.sequence_id
     ids = None if before is None or through is None else range(base + before, base + through)
-    return LostRecords(kind(*start), kind(*end), ids, (segment.survivors or segment).ledger_id, reason)
+    return LostRecords(
+        tagged_in(segment, start), tagged_in(segment, end), ids, (segment.survivors or segment).ledger_id, reason
+    )
 
 
 async def _members(ledger: LedgerReader) -> set[BookieId]:

@@ -12,9 +12,9 @@ from ...errors import BKError, NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata
-from ..formats.stored import StoredRecords
 from ..segments import SegmentStore
 from ..tags import check_position
+from .compacted import Original
 from .history import Catalog, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
@@ -45,12 +45,13 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
                 raise
             continue
         if found is not None:
-            batch = batch_type(keyed, schema, segment.tag)(await history.numbered(segments, segment), *found)
+            member, entry, stored = found
+            batch = batch_type(keyed, schema, member.tag)(await history.numbered(segments, member), entry, stored)
             return list(batch.records())[-1]
     raise StreamEmptyError("the stream has no records")
 
 
-async def _last_entry(history: History, segment: SegmentMetadata) -> tuple[int, StoredRecords] | None:
+async def _last_entry(history: History, segment: SegmentMetadata) -> Original | None:
     first, found = segment.first, None
     if segment.survivors is not None:
         for start in (await history.find_stored(segment, max(segment.stored_records - 1, 0)), first):
@@ -65,13 +66,13 @@ async def _last_entry(history: History, segment: SegmentMetadata) -> tuple[int, 
             for entry in range(await visible_end(ledger, segment) - 1, first.entry - 1, -1):
                 stored = decode_stored(segment, await ledger.read_entry(entry))
                 if users := stored.users(first.slot if entry == first.entry else 0):
-                    return entry, users
+                    return segment, entry, users
     except BKError as error:
         if newer := await history.replacement(segment):
             return await _last_entry(history, newer)
         async with aclosing(history.archived(segment, first, error)) as entries:
             async for archived in entries:
-                found = archived
+                found = segment, *archived
     return found
 
 
@@ -81,7 +82,7 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
     segments = await history.segments()
     check_position(segments, start)
     for segment in retained(segments):
-        first, end = max(start, segment.first), DLSN(segment.number + 1, 0, 0)
+        first, end = max(start, segment.first), segment.following
         end = end if until is None else min(end, until)
         if first >= end:
             continue

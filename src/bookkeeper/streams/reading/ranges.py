@@ -19,7 +19,7 @@ from ..dlsn import DLSN, position_text
 from ..first_entry import legacy_tag, verifiable, with_own_ledger
 from ..formats.segment import SegmentMetadata, Survivors
 from ..retention.offloaded import Offloaded
-from ..tags import is_from_other_history
+from ..tags import is_from_other_history, ledger_ids
 from .segment_list import first_retained
 
 
@@ -65,7 +65,7 @@ class Extent:
 
 
 class SegmentRange(NamedTuple):
-    """The entries `first` to `last` of one segment."""
+    """The entries `first` to `last` of one segment. Those of a merged segment are counted through all its members."""
 
     extent: Extent
     first: int
@@ -88,23 +88,26 @@ class Layout:
         self.segments = [extent.segment for extent in extents]
 
     def _index(self, number: int) -> int:
-        return bisect_left(self.segments, number, key=attrgetter("number"))
+        return bisect_left(self.segments, number, key=attrgetter("last_number"))
 
     def at(self, number: int) -> Extent | None:
         """Return the readable entries and location of the segment with this number, if it is listed."""
         index = self._index(number)
-        return self.extents[index] if index < len(self.extents) and self.segments[index].number == number else None
+        return self.extents[index] if index < len(self.extents) and self.segments[index].number <= number else None
+
+    def _ledger(self, number: int) -> int | None:
+        return None if (extent := self.at(number)) is None else extent.segment.ledger_of(number)
 
     def position(self, number: int, entry: int, slot: int = 0) -> DLSN:
         """Return the DLSN of a segment number, entry and slot, for use in a checkpoint. It includes a ledger id, if
         known, so that a later metadata restore or re-creation of the stream can be detected."""
-        own, previous = self.at(number), self.at(number - 1)
+        extent, own, previous = self.at(number), self._ledger(number), self._ledger(number - 1)
         holder = own if entry else previous
-        if slot and not (own and holder):  # in the stream's first entry, only its own ledger identifies a position
+        if slot and None in (own, holder):  # in the stream's first entry, only its own ledger identifies a position
             holder = own
-        position = DLSN(number, entry, slot).tagged(None if holder is None else holder.segment.ledger_id)
-        if own and number > 1 and not entry and (slot or (previous is None and own.segment.completed)):
-            return with_own_ledger(position, own.segment.ledger_id)
+        position = DLSN(number, entry, slot).tagged(holder)
+        if extent and number > 1 and not entry and (slot or (previous is None and extent.segment.completed)):
+            return with_own_ledger(position, own)
         return position
 
     def first_from(self, position: DLSN) -> DLSN:
@@ -144,12 +147,13 @@ class Layout:
     def between(self, start: DLSN, end: DLSN) -> list[SegmentRange]:
         """Return the readable ranges from `start` to before `end`."""
         found = []
-        for extent in self.extents[self._index(start.segment) : self._index(end.segment + 1)]:
-            number = extent.segment.number
-            first, stop = max(start, DLSN(number, 0, 0)), min(end, DLSN(number, extent.entries or 0, 0))
-            if first < stop:
-                last = stop.entry if stop.slot else stop.entry - 1
-                found.append(SegmentRange(extent, first.entry, last, first.slot, stop.slot or None))
+        for extent in self.extents[self._index(start.segment) : self._index(end.segment) + 1]:
+            segment, stop = extent.segment, (extent.entries or 0, 0)
+            if end.segment <= segment.last_number:
+                stop = min(stop, segment.address(end))
+            if (first := segment.address(start)) < stop:
+                last = stop[0] if stop[1] else stop[0] - 1
+                found.append(SegmentRange(extent, first[0], last, first[1], stop[1] or None))
         return found
 
     def anchored(self, position: DLSN) -> DLSN:
@@ -167,12 +171,12 @@ class Layout:
         if self.is_stale(start):
             # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.
             highest = max(start.tag or 0, legacy_tag(start) or 0)
-            read = (each.number for each in self.segments if each.ledger_id <= highest)
+            read = (number for number, ledger_id in ledger_ids(self.segments) if ledger_id <= highest)
             first = self.first_from(DLSN(max((each for each in read if each < start.segment), default=0) + 1, 0, 0))
             why = f"the metadata was restored, or the stream was deleted and recreated, after the query reached {text}"
             return first, why
         first = first_retained(self.segments, start)
-        if start.segment > first.segment or (own is not None and own.entries is not None and start.entry > own.entries):
+        if start.segment > first.segment or (own is not None and _lacks_entry(own, start)):
             return self.earliest, f"it ends before {text}: the position is wrong, or it was deleted and recreated"
         if first <= start or (self.at(first.segment) is None and start >= self.earliest):  # no record follows the gap
             return start, None
@@ -183,5 +187,12 @@ class Layout:
 def _before_entry(extent: Extent, entry: int) -> DLSN:
     """Return the position just before an entry. The end of a finished segment is expressed as the start of the
     following one, so that the position stays valid after retention deletes the finished segment."""
-    number = extent.segment.number
-    return DLSN(number + 1, 0, 0) if extent.final and entry == extent.entries else DLSN(number, entry, 0)
+    return extent.segment.following if extent.final and entry == extent.entries else extent.segment.position(entry)
+
+
+def _lacks_entry(extent: Extent, position: DLSN) -> bool:
+    """Return whether a position lies beyond the readable entries of its segment."""
+    if extent.entries is None or extent.segment.merged is None:
+        return extent.entries is not None and position.entry > extent.entries
+    starts, index = extent.segment.members.entries, position.segment - extent.segment.number
+    return position.entry > starts[index + 1] - starts[index]

@@ -21,11 +21,12 @@ from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
 from ..segments import segments_from
 from ..tags import issued
+from .compacted import originals
 from .history import History, StillOpen
 from .lost import LostRecords, lost_entries, lost_ledger, salvage
 from .records import RecordBatch, batch_type
 from .seek import ScanOptions, check_retained, continued, missing_ledger
-from .segment_list import Start, find_start, lacks_number, numbered, past_emptied, was_removed_empty
+from .segment_list import Start, find_start, lacks_number, numbered, past, past_emptied, version_of, was_removed_empty
 
 log = logging.getLogger(__name__)
 
@@ -130,13 +131,15 @@ class Scan:
         if not self._options.skip_lost:
             return None
         segments = await self._history.segments()
-        listed = next((each for each in segments if each.ledger_id == start.segment.ledger_id), None)
+        listed = version_of(segments, start.segment)
         at = max(self._position, start.position)
         if listed is None or listed.truncation is Truncation.TRUNCATED or at < listed.first:
             return None
         segment = numbered(segments, listed)
         counted_at, counted = self._counted
         before = 0 if at == (segment.number, 0, 0) else counted if counted_at == at and counted >= 0 else None
+        if segment.merged is not None:
+            before = _records_before(segment, at, counted if counted_at == at else -1)
         try:
             async with await self._history.store.open(segment) as ledger:
                 return None if segment.survivors else await lost_entries(ledger, segment, at, before)
@@ -184,39 +187,41 @@ class Scan:
 
     async def _salvage(self, start: Start) -> AsyncGenerator[RecordBatch | LostRecords, None]:
         """Read the rest of a compacted segment, skipping the entries that are lost for good."""
-        segment, until = start.segment, self._options.until or start.position.next_segment()
-        kind = batch_type(bool(self._keyed), self._schema, segment.tag)
+        segment, until = start.segment, self._options.until or start.segment.following
         async with (
             await self._history.store.open(segment) as ledger,
             aclosing(salvage(ledger, segment, max(self._position, start.position))) as found,
         ):
             async for each in found:
                 if not isinstance(each, LostRecords):
-                    for entry, stored in each.by_entry():
+                    for member, entry, stored in originals(segment, each):
+                        kind = batch_type(bool(self._keyed), self._schema, member.tag)
                         wanted = stored.users(0, self._min_txid)
-                        if wanted and (batch := kind(segment, entry, wanted).before(until)) is not None:
+                        if wanted and (batch := kind(member, entry, wanted).before(until)) is not None:
                             yield batch
                 elif each.start < until:
                     yield each
-        self._position = segment.position_type(segment.number + 1, 0, 0)
+        self._position = past(segment)
 
     async def _read(self, segment: SegmentMetadata, start: DLSN) -> AsyncGenerator[RecordBatch, None]:
         if self._keyed is None or self._schema is not None:  # each segment may bring a new version
             self._schema = await self._history.schema()
         if self._keyed is None:
             self._keyed = await self._history.keyed()
-        kind, position = batch_type(self._keyed, self._schema, segment.tag), segment.position_type
-        until = self._options.until
+        until, number = self._options.until, -1
         reading = self._history.entries(segment, start, tail=self._options.tail, on_wait=self._on_wait)
         async with aclosing(reading) as entries:
-            async for entry, stored in entries:
-                wanted = stored.users(start.slot if entry == start.entry else 0, self._min_txid)
-                if wanted and lacks_number(segment):  # this can fail, so the position moves afterwards
-                    segment = await self._numbered(segment)
-                self._position = position(segment.number, entry + 1, 0)
+            async for written, entry, stored in entries:
+                if written.number != number:  # a merged segment has several
+                    member, number, position = written, written.number, written.position_type
+                    kind, first = batch_type(self._keyed, self._schema, member.tag), number == start.segment
+                wanted = stored.users(start.slot if first and entry == start.entry else 0, self._min_txid)
+                if wanted and lacks_number(member):  # this can fail, so the position moves afterwards
+                    member = await self._numbered(member)
+                self._position = position(number, entry + 1, 0)
                 self._counted = self._position, stored.positions[-1]
                 if wanted:
-                    whole = kind(segment, entry, wanted)
+                    whole = kind(member, entry, wanted)
                     if (batch := whole if until is None else whole.before(until)) is not None:
                         yield batch
                 if until is not None and self._position >= until:
@@ -224,7 +229,7 @@ class Scan:
                 if stored.flags is not None and stored.flags[-1] & END:
                     raise _sealed()
         if segment.number and (segment.completed or self._position > DLSN(segment.number, 0, 0)):
-            self._position = position(segment.number + 1, 0, 0)
+            self._position = past(segment)
             self._passed.clear()
         else:  # empty, or of version 1, which has no numbers
             self._position = DLSN(segment.number, 0, 0)
@@ -234,7 +239,7 @@ class Scan:
         """Handle a segment whose ledger does not exist: let the scan move past it, or raise if records were lost."""
         self._reuses = 0
         segments = await self._history.segments()
-        listed = next((each for each in segments if each.ledger_id == segment.ledger_id), None)
+        listed = version_of(segments, segment)
         untouched = self._position <= DLSN(segment.number, 0, 0)
         if listed is None or listed.truncation is Truncation.TRUNCATED:
             if listed is None and not untouched and was_removed_empty(segments, segment):
@@ -243,7 +248,7 @@ class Scan:
                 await self._check_retained(segments, ignore_truncation=False)
                 self._passed.add((listed.ledger_id, True))
                 if self._position.segment:
-                    self._position = DLSN(segment.number + 1, 0, 0)
+                    self._position = segment.following
         elif untouched and not listed.completed and isinstance(error, NoSuchLedgerOnMetadataError):
             # Java removes an empty segment by deleting its ledger first
             log.warning("ledger %d of the open segment %d does not exist", listed.ledger_id, listed.number)
@@ -301,6 +306,12 @@ class Scan:
 def _has_lost_blocks(segment: SegmentMetadata, error: Exception) -> bool:
     """Return whether a read error is in a compacted segment whose ledger still exists, and so can be salvaged."""
     return segment.survivors is not None and not isinstance(error, NoSuchLedgerOnMetadataError)
+
+
+def _records_before(merged: SegmentMetadata, position: DLSN, counted: int) -> int | None:
+    """Return a merged segment's records before a position, given those of its member (`counted`), or -1 if unknown."""
+    within = 0 if position[1:] == (0, 0) else counted
+    return None if within < 0 else merged.members.records[position.segment - merged.number] + within
 
 
 def _sealed() -> EndOfStreamError:

@@ -37,7 +37,7 @@ from ..tags import check_position, first_unseen, follows_purged_anchor, issued
 from .history import History, StillOpen, visible_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .records import Record, batch_type
-from .segment_list import after, find_txid, first_retained, numbered, retained
+from .segment_list import after, find_txid, first_retained, numbered, retained, still_retained
 from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
 
 log = logging.getLogger(__name__)
@@ -90,8 +90,6 @@ async def check_retained(
         raise _truncated(segments, position)  # its holder has read another history up to these numbers
     at = position
     for segment in segments_from(segments, at.segment):
-        if segment.number < at.segment:
-            continue
         if segment.number > at.segment:
             if segment.number > at.segment + 1 or not await _ends_deleted_segment(history, at):
                 raise _truncated(segments, position)
@@ -103,7 +101,7 @@ async def check_retained(
             raise _truncated(segments, position)
         if not whole:
             return
-        at = at.next_segment()
+        at = segment.following
 
 
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
@@ -148,7 +146,7 @@ def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata
     return TruncatedError(
         f"ledger {segment.stored_ledger_id} of segment {segment.number} was removed before it was read; run "
         "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
-        _truncated(segments, DLSN(segment.number + 1, 0, 0)).first_available,
+        _truncated(segments, segment.following).first_available,
     )
 
 
@@ -233,7 +231,7 @@ async def _at_sequence_id(
     following, at = 0, None
     for segment in await history.with_sequence_ids(segments):
         base = segment.sequence_id
-        following = base + await history.records_before(segment, DLSN(segment.number + 1, 0, 0))
+        following = base + await history.records_before(segment, segment.following)
         if segment.truncation is Truncation.TRUNCATED or wanted >= following + (not segment.completed):
             continue
         following, at = base + await history.records_before(segment, segment.first), segment.first
@@ -253,7 +251,7 @@ async def position_of(history: History, segments: Sequence[SegmentMetadata], off
     """Convert an in-range Kafka offset to a record position (DLSN). All segments must have sequence ids."""
     segment = segments[bisect_right(segments, offset, key=lambda each: each.sequence_id) - 1]
     if segment.completed and offset >= segment.sequence_id + segment.records:
-        return DLSN(segment.number + 1, 0, 0)
+        return segment.following
     if offset == segment.sequence_id:
         return DLSN(segment.number, 0, 0)
     return await history.find_record(segment, offset - segment.sequence_id + 1)
@@ -261,7 +259,7 @@ async def position_of(history: History, segments: Sequence[SegmentMetadata], off
 
 async def _at_txid(history: History, segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
     at = find_txid(segments, txid)
-    segment = next((segment for segment in segments if segment.number == at.segment), None)
+    segment = next((each for each in segments if each.number <= at.segment <= each.last_number), None)
     if segment is not None and txid > segment.first_txid:
         with suppress(NoSuchLedgerError):  # the read finds out what that means
             return await history.find_txid(segment, txid)
@@ -380,19 +378,18 @@ async def _records(
     history: History, segment: SegmentMetadata, start: DLSN, keyed: bool
 ) -> AsyncGenerator[Record, None]:
     """Yield a segment's visible records. Those that a concurrent truncation has deleted are skipped."""
-    kind = batch_type(keyed, None, segment.tag)
     try:
         async with aclosing(history.entries(segment, start, tail=False)) as entries:
-            async for entry, stored in entries:
-                for record in kind(segment, entry, stored.users(start.slot if entry == start.entry else 0)).records():
+            async for member, entry, stored in entries:
+                users = stored.users(start.slot if (member.number, entry) == start[:2] else 0)
+                for record in batch_type(keyed, None, member.tag)(member, entry, users).records():
                     yield record
                 await asyncio.sleep(0)
     except StillOpen:
         return
     except NoSuchLedgerError:
         segments = await history.segments()
-        listed = next((each for each in retained(segments) if each.ledger_id == segment.ledger_id), None)
-        if listed is None:
+        if (listed := still_retained(segments, segment)) is None:
             return
         if not listed.completed:
             raise
@@ -400,10 +397,24 @@ async def _records(
             raise missing_ledger(segments, segment) from None
         async with aclosing(_records(history, listed, listed.first, keyed)) as rest:
             async for record in rest:
+                if record.segment > segment.last_number:
+                    return
                 yield record
 
 
 # --- from positions to ranges ---
+
+
+def _without_absorbed(extents: Sequence[Extent]) -> list[Extent]:
+    """Drop the segments that a merged one has absorbed while they were being measured, and its repetitions."""
+    found: list[Extent] = []
+    for extent in extents:
+        segment = extent.segment
+        while segment.merged is not None and found and segment.holds(found[-1].segment):
+            found.pop()
+        if not (found and found[-1].segment.merged is not None and found[-1].segment.holds(segment)):
+            found.append(extent)
+    return found
 
 
 class RangePlanner:
@@ -444,10 +455,10 @@ class RangePlanner:
         ledgers = {} if self._read_from == "archive" else {segment.ledger_id: segment for segment in live}
 
         async def extent(segment: SegmentMetadata) -> Extent:
-            if segment.number < since.segment or segment.truncation is Truncation.TRUNCATED:
+            if segment.last_number < since.segment or segment.truncation is Truncation.TRUNCATED:
                 return Extent(segment)
-            if segment.cleaned is not None and (kept := segment.survivors) is not None:
-                return Extent(segment, kept.entries, True, segment.cleaned.bytes, kept.records, kept)
+            if (kept := segment.survivors) is not None:
+                return Extent(segment, kept.entries, True, segment.stored_bytes or 0, kept.records, kept)
             copy = files.get(segment.ledger_id)
             if copy is None or ledgers.get(segment.ledger_id) == segment:
                 with suppress(NoSuchLedgerOnMetadataError):
@@ -461,7 +472,7 @@ class RangePlanner:
             self._on_loss(f"ledger {segment.ledger_id} of segment {segment.number} no longer exists")
             return Extent(segment, since.entry if since.segment == segment.number else 0, final=True)
 
-        self.layout = Layout(await gather_bounded(extent, segments, CONCURRENT_LEDGERS))
+        self.layout = Layout(_without_absorbed(await gather_bounded(extent, segments, CONCURRENT_LEDGERS)))
 
     async def _list(self) -> tuple[Sequence[SegmentMetadata], Mapping[int, Offloaded]]:
         live, catalog = (await self.history.store.load()).segments, self.history.catalog

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from ..dlsn import DLSN
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..segments import segments_from, start_sequence_id
+from ..tags import tagged_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,25 @@ def past_emptied(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
         if segment.survivors is None or segment.survivors.records or segment is segments[-1]:
             break
         passed = segment
-    return position if passed is None else passed.position_type(passed.number + 1, 0, 0)
+    return position if passed is None else past(passed)
+
+
+def past(segment: SegmentMetadata) -> DLSN:
+    """Return the position, with its tag, of a reader that has read all of a segment."""
+    return tagged_in(segment, segment.following)
+
+
+def version_of(segments: Iterable[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata | None:
+    """Return the segment's present metadata, or that of the segment into which it was merged, if it is listed."""
+    return next((each for each in segments if each.holds(segment)), None)
+
+
+def still_retained(segments: Iterable[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata | None:
+    """Like `version_of`, but return None if all of the segment's records are truncated."""
+    found = version_of(segments, segment)
+    if found is None or found.truncation is Truncation.TRUNCATED or found.first >= segment.following:
+        return None
+    return found
 
 
 def retained(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
@@ -57,18 +76,17 @@ def was_removed_empty(segments: Sequence[SegmentMetadata], begun: SegmentMetadat
     """
     if begun.completed:
         return False
-    for segment in segments:
-        if segment.ledger_id == begun.ledger_id:
-            return not segment.completed
-    numbers = {segment.number for segment in segments}
-    return begun.number in numbers or max(numbers, default=0) < begun.number
+    if (segment := version_of(segments, begun)) is not None:
+        return not segment.completed
+    successor = next(segments_from(segments, begun.number), None)
+    return successor is None or successor.number <= begun.number
 
 
 def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata:
     """Return a segment's metadata with its first sequence id filled in, unless the previous segment is still open."""
     if segment.completed or segment.version < FIRST_WITH_SEQUENCE:
         return segment
-    before = next((other for other in segments if other.number == segment.number - 1), None)
+    before = next((other for other in segments if other.last_number == segment.number - 1), None)
     if before is not None and not before.completed:
         return segment
     return replace(segment, start_sequence_id=start_sequence_id(segments, segment.number))
@@ -91,4 +109,4 @@ def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
 
 def after(segments: Sequence[SegmentMetadata]) -> DLSN:
     """Return the position just after all of `segments`, where the stream's next segment will start."""
-    return DLSN(segments[-1].number + 1 if segments else 1, 0, 0)
+    return segments[-1].following if segments else DLSN(1, 0, 0)

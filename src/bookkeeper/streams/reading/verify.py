@@ -14,7 +14,7 @@ from ...client.entry import LedgerEntry
 from ...client.reader import LedgerReader
 from ...errors import BKError, MetadataError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ..dlsn import DLSN
-from ..errors import CorruptEntryError
+from ..errors import CorruptEntryError, SegmentFormatError
 from ..formats.blocks import decode_block
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
@@ -52,18 +52,20 @@ async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, N
     segments = (await store.load()).segments
     before: SegmentMetadata | None = None
     for segment in segments:
+        if before is not None and before.merged is not None and before.holds(segment):
+            continue  # merged meanwhile, and checked as part of that
         checked = CheckedSegment(segment, findings=check_order(before, segment))
         await _check_ledger(store, checked)
         while checked.findings and (newer := await _compacted_since(store, checked.segment)):
             await _check_ledger(store, checked := CheckedSegment(newer, findings=check_order(before, segment)))
         yield checked
-        before = segment
+        before = checked.segment
 
 
 async def _compacted_since(store: SegmentStore, old: SegmentMetadata) -> SegmentMetadata | None:
     with suppress(MetadataError):
         for each in await store.listed(Focus(old.number)):
-            if each.ledger_id == old.ledger_id and each.survivors != old.survivors:
+            if each.holds(old) and each.survivors != old.survivors:
                 return each
     return None
 
@@ -73,8 +75,8 @@ def check_order(before: SegmentMetadata | None, segment: SegmentMetadata) -> lis
     if before is None:
         return []
     found = []
-    if min(before.version, segment.version) >= FIRST_NUMBERED and segment.number != before.number + 1:
-        found.append(f"follows segment {before.number}: segments between them are missing")
+    if min(before.version, segment.version) >= FIRST_NUMBERED and segment.number != before.last_number + 1:
+        found.append(f"follows segment {before.last_number}: segments between them are missing")
     if segment.first_txid < before.last_txid and before.completed:
         found.append(
             f"begins with transaction id {segment.first_txid}, and the one before ends with {before.last_txid}"
@@ -93,6 +95,12 @@ def check_order(before: SegmentMetadata | None, segment: SegmentMetadata) -> lis
 
 async def _check_ledger(store: SegmentStore, checked: CheckedSegment) -> None:
     segment = checked.segment
+    try:
+        if segment.merged is not None and segment.members.records[-1] != segment.records:
+            checked.find(f"its members have {segment.members.records[-1]} records, its metadata says {segment.records}")
+    except SegmentFormatError as error:
+        checked.find(str(error))
+        return
     if segment.stored_ledger_id is None:
         return
     try:
@@ -136,8 +144,9 @@ async def _check_survivors(ledger: LedgerReader, checked: CheckedSegment) -> Non
                 checked.find(str(error))
                 continue
             for original, record in zip(block.entries, block.records, strict=True):
-                at = DLSN(segment.number, original, record.slot)
-                if not (previous < at and number < record.position <= segment.records):
+                at = segment.position(original, record.slot)
+                member = segment.number + (segment.members.at_record(record.position) if segment.merged else 0)
+                if not (previous < at and number < record.position <= segment.records and at.segment == member):
                     checked.find(f"entry {entry.entry_id}: record {record.position} of the segment is out of order")
                 previous, number = at, record.position
                 checked.records += 1

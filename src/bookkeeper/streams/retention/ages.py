@@ -40,7 +40,7 @@ def with_safe_times(segments: Sequence[SegmentMetadata], seen: Sightings, now_ms
         if _is_trusted(segment, now_ms):
             bound = min(bound, segment.completed_ms)
         elif segment.completed:
-            index = bisect_left(seen, (segment.number,))
+            index = bisect_left(seen, (segment.last_number,))
             bound = min(bound, seen[index][1]) if index < len(seen) else bound
             claimed = segment.completed_ms if segment.completed_ms <= now_ms else bound
             segment = replace(segment, completed_ms=max(claimed, bound))

@@ -74,7 +74,7 @@ class RetentionPolicy:
 def attainable(segments: Sequence[SegmentMetadata], before: DLSN) -> DLSN:
     """Return how far a stream can be truncated: to `before`, but not past the end of its completed segments."""
     completed = _completed(segments)
-    end = DLSN(completed[-1].number + 1, 0, 0) if completed else DLSN(0, 0, 0)
+    end = completed[-1].following if completed else DLSN(0, 0, 0)
     return min(before, end)
 
 
@@ -92,7 +92,9 @@ def _marked(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
     """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
     if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
         return segment
-    if DLSN(segment.number, segment.last_entry, segment.last_slot) < before:
+    if before.segment < segment.number:
+        return segment
+    if before.segment > segment.last_number or segment.position(segment.last_entry, segment.last_slot) < before:
         return segment.truncate(None)
     if segment.version >= FIRST_WITH_TRUNCATION and segment.first < before:
         return segment.truncate(before)
@@ -121,13 +123,14 @@ def expired(
     bytes_left = list(accumulate((sizes or {}).get(segment.ledger_id, 0) for segment in reversed(completed)))[::-1]
     by_rule = policy.max_age is not None or policy.max_bytes is not None
     gone = []
-    for segment, (size, rest) in zip(
-        completed[: -max(policy.min_segments, MIN_KEPT)], pairwise(bytes_left), strict=False
-    ):
+    # A merged segment expires only when its newest member would.
+    numbers_left = accumulate(each.last_number - each.number + 1 for each in reversed(completed[1:]))
+    unprotected = sum(left >= max(policy.min_segments, MIN_KEPT) for left in numbers_left)
+    for segment, (size, rest) in zip(completed[:unprotected], pairwise(bytes_left), strict=False):
         aged = policy.max_age is not None and segment.completed_ms < oldest_kept
-        too_much = policy.max_bytes is not None and size > policy.max_bytes
+        too_much = policy.max_bytes is not None and (rest if segment.merged else size) > policy.max_bytes
         too_much = too_much if policy.keep_bytes is None else rest >= policy.keep_bytes
-        protected = unread is not None and policy.protect_subscriptions and segment.number >= unread.segment
+        protected = unread is not None and policy.protect_subscriptions and segment.last_number >= unread.segment
         if protected or (by_rule and not aged and not too_much):
             break
         gone.append(segment)
@@ -145,7 +148,7 @@ def cut(policy: RetentionPolicy, gone: Sequence[SegmentMetadata]) -> DLSN | None
     retention mode is not `AUTO`."""
     if policy.mode is not RetentionMode.AUTO or not gone:
         return None
-    return DLSN(gone[-1].number + 1, 0, 0)
+    return gone[-1].following
 
 
 def deletable(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:

@@ -144,9 +144,9 @@ class OffloadIndex:
 
 
 def compacted_error(name: str) -> Unsupported:
-    """Return the error for an attempt to offload a compacted stream."""
+    """Return the error for an attempt to offload a compacted or merged stream."""
     return Unsupported(
-        f"stream {name} cannot be offloaded: it is compacted, and files would keep removed values; export it instead"
+        f"stream {name} cannot be offloaded: it is compacted or merged, which files cannot follow; export it instead"
     )
 
 

@@ -9,13 +9,14 @@ stream's stored truncation position itself, and commits only if that position is
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 from ...errors import RecordRefused
 from ...metadata.tree import Create, Delete, Operation, RecordTree
 from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
-from ..names.pages import encode_page, page_name
+from ..names.pages import encode_page, is_merged, page_name
 from ..names.paths import COMPLETED, LogPaths
 from .choice import marks
 from .mark import Mark, load_mark
@@ -37,14 +38,27 @@ def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMet
 
 
 def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
-    first, last = segments[0].number, segments[-1].number
+    first, last = segments[0].number, segments[-1].last_number
+    if segments[0].merged is not None:
+        [segment] = segments
+        name, data = page_name(first, last, merged=True), encode_page([encode_segment(segment)], merged=True)
+        return Create(paths.segment(name), data)
     assert [segment.number for segment in segments if segment.completed] == list(range(first, last + 1))
     return Create(paths.segment(page_name(first, last)), encode_page([*map(encode_segment, segments)]))
+
+
+def create_pages(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Iterator[Create]:
+    """Yield the operations that store consecutive segments in pages. Each merged segment gets its own."""
+    for merged, group in groupby(segments, lambda each: each.merged is not None):
+        some, size = list(group), 1 if merged else PAGE_SEGMENTS
+        for at in range(0, len(some), size):
+            yield create_page(paths, some[at : at + size])
 
 
 async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
     """Combine the metadata of a stream's oldest segments into pages, which are nodes that hold many segments each.
     Stops on a conflict with a concurrent truncation, and the next call continues the work."""
+    names = names[max((at for at, name in enumerate(names) if is_merged(name)), default=0) :]  # no page spans those
     single = [name for name in names if name.removeprefix(COMPLETED).isdecimal()][:-UNPAGED]
     del single[added + BACKLOG_PER_CALL :]
     while len(single) >= PAGE_SEGMENTS:

@@ -2,6 +2,7 @@
 
     {"codec": "kv1", "integrity": {"digest": "crc32"},
      "compaction": {"delete_retention": 86400, "grace": 86400, "max_lag": null, "min_dirty_ratio": 0.5, "min_lag": 0},
+     "merging": {"grace": 86400, "min_segments": 64, "segment_bytes": 134217728},
      "placement": {"groups": ["ssd"], "secondary_groups": [], "strict": true},
      "replication": {"ack_quorum": 2, "ensemble": 3, "write_quorum": 3},
      "retention": {"max_age": 86400, "max_bytes": null, "min_segments": 1, "mode": "auto",
@@ -16,17 +17,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from ...client.placement.groups import BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError, StreamMetadataError
 from ...types import DigestType
-from ..compaction_policy import CompactionPolicy
+from ..compaction_policy import CompactionPolicy, MergingPolicy
 from ..formats.codec import Compression
 from ..formats.keyed import Codec
 from ..ledgers import Replication
 from ..policy import Visibility, WritePolicy
 from .choice import MIN_KEPT, RetentionMode, RetentionPolicy
+
+P = TypeVar("P", CompactionPolicy, MergingPolicy)
 
 RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE = "retention", "replication", "integrity", "segment", "write"
 ROLLING = {"roll_bytes": int, "roll_age": float, "roll_records": int}
@@ -42,13 +45,17 @@ INHERITING = "inheriting_retention"
 """A partition's topic id and a copy of its retention group. While both match, unset limits are the namespace's."""
 
 LAST_GRACE = "compaction_grace"
-"""A copy of the compaction policy's grace period, which still applies after that policy is removed."""
+"""A copy of the compaction or merging policy's grace period, which still applies after that policy is removed."""
+
+MERGING_ENABLED = "merging_enabled"
+"""In a namespace's settings: its streams may merge segments, which releases up to 0.3.0 cannot read."""
 
 MIN_ROLL_AGE = 1.0
 CODEC = "codec"
 PLACEMENT = "placement"
 COMPACTION = "compaction"
-GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC, PLACEMENT, COMPACTION)
+MERGING = "merging"
+GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC, PLACEMENT, COMPACTION, MERGING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +74,8 @@ class StreamPolicy:
     """The bookies that may store new segments. Default: any."""
     compaction: CompactionPolicy | None = None
     """Keeps only the last record of each key. Only for a keyed stream, not for a namespace. Default: off."""
+    merging: MergingPolicy | None = None
+    """Merges small segments, once `Namespace.enable_merging` allows it. Default: only if the stream is compacted."""
 
     def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
         """Return the `WritePolicy` for a new writer. Its `roll_age` is capped at the age limits of retention and
@@ -129,9 +138,9 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
             "secondary_groups": list(policy.placement.secondary),
             "strict": policy.placement.strict,
         }
-    if policy.compaction is not None:
-        groups[COMPACTION] = asdict(policy.compaction)
-        groups[LAST_GRACE] = policy.compaction.grace
+    for name, rewriting in ((MERGING, policy.merging), (COMPACTION, policy.compaction)):
+        if rewriting is not None:
+            groups |= {name: asdict(rewriting), LAST_GRACE: rewriting.grace}
     kept = {name: value for name, value in known.items() if name not in GROUPS}
     return kept | groups
 
@@ -145,7 +154,8 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
             _write(settings),
             _codec(settings.get(CODEC)),
             _placement(settings.get(PLACEMENT)),
-            _compaction(settings.get(COMPACTION)),
+            _with_defaults(CompactionPolicy, settings.get(COMPACTION)),
+            _with_defaults(MergingPolicy, settings.get(MERGING)),
         )
     except (ConfigurationError, IncorrectParameterError, KeyError, ValueError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"invalid policy of {where}: {error}") from None
@@ -155,10 +165,10 @@ def _codec(name: str | None) -> Codec | None:
     return None if name is None else Codec(name)
 
 
-def _compaction(group: Mapping[str, Any] | None) -> CompactionPolicy | None:
+def _with_defaults(kind: type[P], group: Mapping[str, Any] | None) -> P | None:
     if group is None:
         return None
-    return CompactionPolicy(**{each.name: group.get(each.name, each.default) for each in fields(CompactionPolicy)})
+    return kind(**{each.name: group.get(each.name, each.default) for each in fields(kind)})
 
 
 def _placement(group: Mapping[str, Any] | None) -> BookieGroups | None:

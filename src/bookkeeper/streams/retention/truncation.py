@@ -29,7 +29,7 @@ from ..ledgers import LedgerCheck, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import CODEC, SegmentList
-from ..tags import issued
+from ..tags import issued, tagged_in
 from .ages import with_safe_times, with_sighting
 from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 from .mark import Mark, load_mark
@@ -98,7 +98,7 @@ class Truncation:
 
     async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
         async def change(mark: Mark) -> Mark:
-            return replace(mark, deleted=max(mark.deleted, newest.position_type(*newest.end)))
+            return replace(mark, deleted=max(mark.deleted, tagged_in(newest, newest.end)))
 
         return await self._update_mark(change)
 
@@ -124,7 +124,7 @@ class Truncation:
 
         async def change(mark: Mark) -> Mark:
             live = await self._list.refresh()
-            if any(segment.number <= last and segment.ledger_id not in ledgers for segment in live):
+            if any(each.number <= last and (each.merged or each.ledger_id not in ledgers) for each in live):
                 raise StreamConflictError(f"stream {self._paths.name} changed during the offload; run it again")
             return mark.advanced(attainable(live, DLSN(last + 1, 0, 0)))
 
@@ -211,7 +211,7 @@ class Truncation:
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
         for segment in await self._list.refresh():
-            if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
+            if segment.holds(newest) and segment.truncation is TRUNCATED:
                 await self._mark()
                 await self._delete_ledger(segment)
 
@@ -279,7 +279,9 @@ class Truncation:
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
             await self.delete_ledger_of(gone[-1])
         if deleted:
-            log.info("stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].number)
+            log.info(
+                "stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].last_number
+            )
         return Retained(begins, deleted)
 
     async def _sizes(self, segments: Sequence[SegmentMetadata], policy: RetentionPolicy) -> dict[int, int]:
@@ -287,9 +289,9 @@ class Truncation:
         if policy.max_bytes is None:
             return {}
         return {
-            segment.ledger_id: segment.cleaned.bytes if segment.cleaned else await self._ledgers.size(segment.ledger_id)
-            for segment in segments
-            if segment.completed
+            each.ledger_id: await self._ledgers.size(each.ledger_id) if (size := each.counted_bytes) is None else size
+            for each in segments
+            if each.completed
         }
 
     async def unread(self) -> DLSN | None:

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from ...errors import StreamNotFoundError
 from ...metadata.id_blocks import BLOCK_BITS
 from ...metadata.walking import gather_bounded
-from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata, Truncation
 from ..namespace import Namespace
 from ..reading.history import History
@@ -68,7 +67,7 @@ async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> i
     if not segments:
         return 0
     last = segments[-1]
-    return last.sequence_id + await history.records_before(last, DLSN(last.number + 1, 0, 0))
+    return last.sequence_id + await history.records_before(last, last.following)
 
 
 def epoch_of(ledger_id: int) -> int:

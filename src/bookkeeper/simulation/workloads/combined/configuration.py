@@ -9,6 +9,7 @@ from typing import Any
 from ....bookie.storage.engines import DB, ENGINES
 from ...checkers.compaction import COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED
 from ...checkers.isolation import HOSTILE_SETTINGS
+from ...checkers.records import MERGED
 from ...faults import data_loss, outages
 from ...faults.lasting import LASTING
 from ...faults.plan import COMPACTION_STEP, KINDS, MORE_TRIGGERS, Target
@@ -28,7 +29,7 @@ from .liveness import STRANDED
 FAULTS = tuple(sorted(KINDS.keys() - set(LASTING)))
 WORKLOADS = ("ledgers", "streams", "sink", "brokers")
 PROCEDURES = ("rebalance", "drain", "shell recover", "restore", "replace disks", "reuse a name", "truncate")
-BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads")
+BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads", MERGED)
 COMPACTION = (COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED, "subscriber", "a crash during compaction")
 
 FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *COMPACTION, *ENGINES, "striped", "unstriped", STRANDED, *FAULTS)
@@ -36,6 +37,8 @@ FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *COMPACTION, *ENGINES, "stripe
 
 STREAM_QUORUMS = ((3, 3, 2), (3, 3, 2), (3, 2, 2), (2, 2, 2))
 CLUSTER_PROGRAMS = ("rebalancers", "recoverers", "healers", "replacers", "hostiles")
+KEYED_WRITERS = {"keyed writers", "keyed producers"}
+STREAM_WRITERS = {"stream writers", "sinks", "brokers", *KEYED_WRITERS}
 LEDGER_READERS = ("readers", "followers", "browsers", "samplers", "deleters")
 
 
@@ -75,6 +78,9 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.kinds = run.kinds or ("pause bookie",)
     if rng.random() < 0.2 or options.compacting:
         _add_compaction(rng, run)
+    if not STREAM_WRITERS.isdisjoint(run.programs) and rng.random() < 0.7:
+        run.programs["mergers"] = rng.choice((1, 1, 2))
+        run.slow_programs += subset(rng, ("mergers",), 0.3)
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings

@@ -8,7 +8,16 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 
-from .... import Position, Replication, RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
+from .... import (
+    MergingPolicy,
+    Position,
+    Replication,
+    RetentionMode,
+    RetentionPolicy,
+    StreamPolicy,
+    Visibility,
+    WritePolicy,
+)
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, StreamExistsError
 from ....spark.writing.committing import commit, end_runs
@@ -17,13 +26,16 @@ from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
 from ....streams.names.namespaces import bind
 from ....streams.namespace import Namespace
+from ....streams.tags import ledger_ids
 from ....streams.topics import Topics
+from ...checkers.compaction import LONG_GRACE
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs, eventually
 from ..simulation import Simulation
 from ..streams.base import PATH, namespace_of
+from .configuration import KEYED_WRITERS
 
 URI = "memory://simulation"
 NAMES = ("a", "b", "c")
@@ -40,6 +52,7 @@ class StreamPrograms:
         self._sim, self._programs, self._feature = sim, programs, sim.world.feature
         self.checker = RecordChecker(sim.cluster, sim.metadata, sim.tap, sim.fail)
         self._has_topic = "producers" in programs.configuration.programs
+        self._merges = "mergers" in programs.configuration.programs
         self._epoch = 0
         self._batch: list[tuple[str, list[bytes]]] = []
         """The sink's uncommitted batch: a stream and its records for each task. Like a checkpoint, it survives."""
@@ -47,6 +60,7 @@ class StreamPrograms:
             "stream writers": ("sw", self.write),
             "stream readers": ("sr", self.read),
             "maintainers": ("sm", self.maintain),
+            "mergers": ("mg", self.merge),
             "stream operators": ("so", self.operate),
             "sinks": ("sink", self.sink),
         }
@@ -55,7 +69,10 @@ class StreamPrograms:
         """Create the namespace, a stream with retention, one with records, and the topic."""
         namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("namespace")
         await bind(bk.context.driver.tree, PATH, encode_binding(Binding.to(URI)))
-        await namespace.set_policy(StreamPolicy(replication=Replication(*self._programs.configuration.stream_quorums)))
+        replication = Replication(*self._programs.configuration.stream_quorums)
+        await namespace.set_policy(StreamPolicy(replication=replication, merging=self._merging_policy()))
+        if self._merges:
+            await namespace.enable_merging()
         for name in NAMES[:2]:
             await namespace.create(name)
         await self._set_retention(namespace, self.checker.streams[NAMES[0]], rng)
@@ -66,6 +83,16 @@ class StreamPrograms:
         if self._has_topic:
             await self._create_topic(namespace, rng)
 
+    def _merging_policy(self) -> MergingPolicy | None:
+        """A restore needs the replaced ledgers, and the checker of keyed streams may expect them to stay."""
+        run, rng = self._programs.configuration, self._sim.world.rng_for("merging")
+        grace = (
+            LONG_GRACE if run.restores or not KEYED_WRITERS.isdisjoint(run.programs) else rng.choice((0.0, 0.0, 1.0))
+        )
+        return (
+            MergingPolicy(rng.choice((4000, 1 << 20, 1 << 20)), rng.choice((2, 2, 3)), grace) if self._merges else None
+        )
+
     def restart_sink(self) -> None:
         """Continue with a new batch after a restore, which may have removed what the sink has published."""
         self._epoch, self._batch = self._epoch + 1, []
@@ -75,7 +102,9 @@ class StreamPrograms:
     async def write(self, bk: BookKeeper, rng: random.Random) -> None:
         """Append to a stream or the topic's partition for a while."""
         name = PARTITION if self._has_topic and rng.random() < 0.2 else rng.choice(NAMES)
-        policy = WritePolicy(visibility=rng.choice(list(Visibility)), roll_records=rng.choice((6, 100)))
+        policy = WritePolicy(
+            visibility=rng.choice(list(Visibility)), roll_records=rng.choice((6, 2 if self._merges else 100))
+        )
         async with namespace_of(self._sim, bk).open_writer(
             name,
             policy=policy,
@@ -145,6 +174,14 @@ class StreamPrograms:
         if "sinks" in self._programs.configuration.programs:
             await namespace.collect_staged(lost_after=rng.choice((0.5, 3.0)), lock_timeout=0)
 
+    async def merge(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Merge the segments of a stream that has several, and sometimes give up halfway."""
+        await self._programs.bad_moment(0.2 + rng.random())
+        if names := [name for name, stream in self.checker.streams.items() if len(stream.segments) > 2]:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(rng.random() * 0.3 if rng.random() < 0.15 else None):
+                    await namespace_of(self._sim, bk).compact(rng.choice(names))
+
     # --- the operator; there is only one, so a name stands for one stream during each call ---
 
     async def operate(self, bk: BookKeeper, rng: random.Random) -> None:
@@ -164,7 +201,7 @@ class StreamPrograms:
             await self._set_retention(namespace, stream, rng)
         elif not deletes:
             if segments := (await namespace.info(name)).segments:
-                number = rng.choice(segments).number
+                number = rng.choice([number for number, _ in ledger_ids(segments)])
                 stream.truncated_before = max(stream.truncated_before, number)
                 await namespace.truncate(name, Position(number, 0, 0), delete=rng.random() < 0.7)
                 self._feature("truncate")

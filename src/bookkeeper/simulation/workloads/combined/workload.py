@@ -38,7 +38,7 @@ from ..ledgers.configuration import Configuration, draw
 from ..ledgers.programs import Programs, eventually, recover_and_verify, time_limit
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
-from .configuration import draw_combined
+from .configuration import KEYED_WRITERS, STREAM_WRITERS, draw_combined
 from .keyed_streams import KeyedPrograms
 from .liveness import Liveness
 from .operator import BookieOperator
@@ -62,8 +62,6 @@ TASK_FAILED = "task %s failed"
 
 
 COPY_DROPPED = "deleting the local copy of ledger"
-KEYED_WRITERS = {"keyed writers", "keyed producers"}
-STREAM_WRITERS = {"stream writers", "sinks", "brokers", *KEYED_WRITERS}
 
 
 class CombinedWorkload:
