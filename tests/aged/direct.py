@@ -1,21 +1,35 @@
 """Stores completed segments without a writer, which would take hours for the history of a year.
 
-`test_history.py` compares the entries and metadata with those that a broker and a sink write.
+`test_history.py` compares the entries and metadata with those that a broker, a sink and maintenance write.
 """
 
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
 from bookkeeper.broker.producers import ProducerTable
+from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.records.ledgers import ID_COUNTER, ledger_key, next_id_of
 from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.tree import Write
 from bookkeeper.protocol.digest import digest_for
+from bookkeeper.streams.compaction.writing import SurvivorWriter
 from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.formats.blocks import Block
 from bookkeeper.streams.formats.entry import encode_entry
 from bookkeeper.streams.formats.keyed import encode_keyed
+from bookkeeper.streams.formats.members import Member
 from bookkeeper.streams.formats.records import CONTROL, CONTROL_PAYLOAD, encode_record, encode_records
-from bookkeeper.streams.formats.segment import PRODUCER_STATE, TIME_CONFIRMED, SegmentMetadata
+from bookkeeper.streams.formats.segment import PRODUCER_STATE, TIME_CONFIRMED, SegmentMetadata, Survivors
+from bookkeeper.streams.formats.stored import StoredRecords
 from bookkeeper.streams.ledgers import DIGEST, MARK
+from bookkeeper.streams.merge_choice import joined
+from bookkeeper.streams.names.paths import encode_number
 from bookkeeper.streams.publishing.drafts import UNSTAMPED
+from bookkeeper.streams.retention.paging import create_page
+from bookkeeper.streams.stream import Stream
 from bookkeeper.types import LedgerState
 
 from .cluster import BOOKIES
@@ -48,7 +62,7 @@ async def produce(cluster, name, batches):
                 encode_record(CONTROL_PAYLOAD, txids[-1], len(records), CONTROL),
             ]
             times = first_txid, txids[-1], max(txids[-1], txids[0] + ROLL_MS)
-            yield store_ledger(cluster, bodies, txids[0]), len(records), len(bodies) - 2, *times
+            yield store_ledger(cluster, map(encode_entry, bodies), txids[0]), len(records), len(bodies) - 2, *times
             first_txid = txids[-1]  # a roll starts the next segment at once
 
     await _attach(cluster, name, segments(), TIME_CONFIRMED | PRODUCER_STATE)
@@ -60,22 +74,68 @@ async def publish(cluster, name, times, *, one_segment=False):
     def segments():
         for time_ms, rows in [(times[-1], len(times))] if one_segment else ((each, 1) for each in times):
             bodies = _bodies([ROW] * rows, [UNSTAMPED] * rows)
-            yield store_ledger(cluster, bodies, time_ms, b"staged-"), rows, len(bodies) - 1, time_ms, time_ms, time_ms
+            ledger_id = store_ledger(cluster, map(encode_entry, bodies), time_ms, b"staged-")
+            yield ledger_id, rows, len(bodies) - 1, time_ms, time_ms, time_ms
 
     await _attach(cluster, name, segments(), TIME_CONFIRMED)
 
 
+async def publish_merged(cluster, name, times, policy):
+    """Store a sink's batches of one row as maintenance leaves them, if it runs after each. Return the remaining times,
+    which do not fill a merged segment of the last round."""
+    size = policy.min_segments * (policy.min_segments * 3 // 2)
+    count = (len(times) - 1) // size * size
+    stream = await Stream.load(cluster.ns.context, name)
+    tree, paths = cluster.ns.context.tree, stream.paths
+    for start in range(0, count, size):
+        segment = await _merged(cluster, times[start : start + size], start)
+        counters = {paths.segments: segment.last_number, paths.max_txid: segment.last_txid}
+        writes = [Write(path, encode_number(value), ANY) for path, value in counters.items()]
+        await tree.commit([create_page(paths, [segment]), *writes])
+        await tree.make(paths.compaction)
+    return times[count:]
+
+
+async def _merged(cluster, times, before):
+    """Store the ledger of a merged segment that follows `before` batches, and return its metadata."""
+    count, entries = len(times), []
+
+    async def append_many(more):
+        entries.extend(more)
+
+    async def create():
+        return SimpleNamespace(append_many=append_many)
+
+    writer = SurvivorWriter(create, encode_entry, cluster.runtime)
+    rows = StoredRecords([0] * count, None, range(1, count + 1), times, [ROW] * count)
+    await writer.add(Block(0, range(count), rows), [True] * count)
+    await writer.finish(())
+    first_id = cluster.store.transact_silently(partial(_take_ids, count=count))
+    copy = Survivors(store_ledger(cluster, entries, times[-1]), len(entries), count, count, 0, 0, 0)
+    ends = [
+        _segment(before + at + 1, before + at, TIME_CONFIRMED, first_id + at, 1, 0, *[times[at]] * 3)
+        for at in (0, count - 1)
+    ]
+    members = [Member(first_id + at, 1, 1, 0, 0) for at in range(count)]
+    sizes = writer.bytes, count * len(encode_entry(*_bodies([ROW], [UNSTAMPED])))
+    return replace(joined(ends, members, copy, 2, sizes), records=count)
+
+
+def _segment(number, sequence_id, status, ledger_id, records, last_entry, first_txid, last_txid, completed_ms):
+    started = SegmentMetadata(ledger_id=ledger_id, first_txid=first_txid, number=number, status=status)
+    last = DLSN(number, last_entry, (records - 1) % ENTRY_RECORDS)
+    return started.complete(
+        last_txid=last_txid, records=records, last=last, completed_ms=completed_ms, start_sequence_id=sequence_id
+    )
+
+
 async def _attach(cluster, name, ledgers, status):
     newest = [*(await (await cluster.ns.segment_store(name)).load()).segments[-1:]]
-    number = newest[0].number if newest else 0
+    number = newest[0].last_number if newest else 0
     sequence_id, segments = sum(each.sequence_id + each.records for each in newest), []
-    for ledger_id, records, last_entry, first_txid, last_txid, completed_ms in ledgers:
-        number += 1
-        started = SegmentMetadata(ledger_id=ledger_id, first_txid=first_txid, number=number, status=status)
-        last = DLSN(number, last_entry, (records - 1) % ENTRY_RECORDS)
-        ends = {"last_txid": last_txid, "records": records, "last": last, "completed_ms": completed_ms}
-        segments.append(started.complete(**ends, start_sequence_id=sequence_id))
-        sequence_id += records
+    for ledger in ledgers:
+        segments.append(_segment(number + len(segments) + 1, sequence_id, status, *ledger))
+        sequence_id += segments[-1].records
     for some in _chunks(segments, ATTACHED_AT_ONCE):
         store = await cluster.ns.segment_store(name)
         store.read_only_newest(1)
@@ -83,18 +143,23 @@ async def _attach(cluster, name, ledgers, status):
         await cluster.ns.context.tree.commit(await store.attach(some))
 
 
-def store_ledger(cluster, bodies, time_ms, mark=b""):
-    """Store a closed ledger with these entry bodies on every bookie, and return its id."""
+def _take_ids(tx, count=1):
+    first = next_id_of(tx)
+    tx.put(Topic.CLUSTER, ID_COUNTER, b"%d" % (first + count))
+    return first
+
+
+def store_ledger(cluster, entries, time_ms, mark=b""):
+    """Store a closed ledger with these entries on every bookie, and return its id."""
 
     def store(tx):
-        ledger_id, length, packaged = next_id_of(tx), 0, []
-        for entry_id, entry in enumerate(map(encode_entry, bodies)):
+        ledger_id, length, packaged = _take_ids(tx), 0, []
+        for entry_id, entry in enumerate(entries):
             length += len(entry)
             packaged.append(digest_for(DIGEST, b"").package(ledger_id, entry_id, entry_id - 1, length, entry))
-        shape = (3, 3, 2, {0: BOOKIES}, LedgerState.CLOSED, len(bodies) - 1, length, DIGEST)
+        shape = (3, 3, 2, {0: BOOKIES}, LedgerState.CLOSED, len(packaged) - 1, length, DIGEST)
         metadata = LedgerMetadata(ledger_id, *shape, ctime=time_ms, custom_metadata={MARK: mark + b"0123456789abcdef"})
         tx.put(Topic.LEDGERS, ledger_key(ledger_id), serialize(metadata))
-        tx.put(Topic.CLUSTER, ID_COUNTER, b"%d" % (ledger_id + 1))
         cluster.entries[ledger_id] = packaged
         return ledger_id
 

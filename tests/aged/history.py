@@ -11,13 +11,15 @@
 The groups and subscribers `old` and `recent` are near the start and the end of each stream.
 
 Volume is scaled down: a topic's segment has ten records, and a sink's batch has one. Old segments are stored directly
-(see `direct`). The newest ones, compaction, offloading and commits go through the product, once at the end.
+(see `direct`). The newest ones, compaction, offloading and commits go through the product, once at the end. So does
+merging, except that the sink's full merged segments are stored directly too.
 """
 
 import asyncio
 from dataclasses import dataclass
 from unittest import mock
 
+from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.publishing.marker import PublishKey
@@ -30,6 +32,7 @@ DAY_MS = 86_400_000
 ROLLS_PER_DAY = DAY_MS // direct.ROLL_MS
 RECORDS_PER_ROLL = 10
 BATCH_MS = 10_000
+MERGING = MergingPolicy()
 
 TOPICS = ("plain", "table", "archive")
 PARTITIONS = tuple(f"{topic}/0" for topic in TOPICS)
@@ -67,6 +70,7 @@ def build(age, archive):
             cluster.offload("archive/0", archive, keep=ROLLS_PER_DAY * age.rolled, delete=True, apply=True)
         cluster.run(_use_broker(cluster))
         cluster.run(cluster.ns.compact("table/0", force=True))
+        cluster.run(cluster.ns.compact("spark"))
         state = cluster.save(later_ms=2 * DAY_MS)
     with Cluster(state) as cluster:
         assert not cluster.run(cluster.ns.maintain()).failed  # the grace period of the replaced ledgers is over
@@ -79,6 +83,7 @@ async def create_streams(ns):
         await topics.create(name, configs={"cleanup.policy": "compact"} if name == "table" else {})
     for name in SINKS:
         await ns.create(name)
+    await ns.set_policy(StreamPolicy(merging=MERGING), "spark")
 
 
 def topic_batch(roll, time_ms):
@@ -95,7 +100,10 @@ async def _fill(cluster, age, start_ms):
     for name in PARTITIONS:
         await direct.produce(cluster, name, in_segments([topic_batch(*each) for each in enumerate(rolls)]))
     for name, times in (("unmerged", rolls), ("spark", range(end_ms - age.batches * BATCH_MS, end_ms, BATCH_MS))):
-        await direct.publish(cluster, name, times[:-1], one_segment=not age.rolled)
+        old = times[:-1]
+        if name == "spark" and age.rolled:
+            old = await direct.publish_merged(cluster, name, old, MERGING)
+        await direct.publish(cluster, name, old, one_segment=not age.rolled)
         await publish_batch(cluster.ns, name, len(times))
         subscriptions = cluster.ns.subscriptions(name)
         await subscriptions.commit("old", (await cluster.ns.first(name)).position.next())

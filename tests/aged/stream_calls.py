@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from bookkeeper import LATEST, RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
+from bookkeeper.protocol.messages import AddRequest
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
@@ -14,6 +15,7 @@ from bookkeeper.streams.errors import SchemaError
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.reading.starts import SequenceId, TxId
 from bookkeeper.streams.stream import Stream
+from tests.support.fake_bookie import SILENT
 
 from .cluster import SPARK_URI
 from .history import SINKS, STREAMS, publish_batch
@@ -104,6 +106,8 @@ async def abandoned(cluster, name):
     lock = await stream.lock(0)
     writer = await stream.open_writer(lock, lambda _: WritePolicy(visibility=Visibility.MANUAL))
     await writer.append(RECORD)
+    for bookie in cluster.bookies:
+        bookie.on_request = lambda request: SILENT if isinstance(request, AddRequest) and not request.flags else None
     await lock.release()
 
 

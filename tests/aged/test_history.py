@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import encode_batch
 
 from . import direct
@@ -12,6 +13,14 @@ from .cluster import Cluster, State
 from .history import BATCH_MS, DAY_MS, create_streams, publish_batch, topic_batch
 
 SEGMENTS = 2
+
+
+def _comparable(segment):
+    if segment.merged is not None:
+        members = [each._replace(ledger_id=0) for each in segment.members.rows()]
+        merged, survivors = segment.merged._replace(table=members), segment.survivors._replace(ledger_id=0)
+        segment = replace(segment, merged=merged, survivors=survivors)
+    return replace(segment, ledger_id=0, completed_ms=segment.completed_ms // 1000)
 
 
 async def stored(cluster, name):
@@ -26,7 +35,7 @@ async def stored(cluster, name):
             shape = replace(
                 ledger, ledger_id=0, ctime=0, ensembles={0: sorted(ledger.ensembles[0])}, custom_metadata=marks
             )
-            found.append((replace(segment, ledger_id=0, completed_ms=segment.completed_ms // 1000), shape, entries))
+            found.append((_comparable(segment), shape, entries))
     return found
 
 
@@ -73,3 +82,24 @@ def test_batches_equal_those_of_a_sink(empty):
         cluster.run(direct.publish(cluster, "unmerged", [segment.first_txid for segment, *_ in written]))
         assert cluster.run(stored(cluster, "unmerged")) == written
     assert len(written) == SEGMENTS
+
+
+def test_merged_segments_equal_those_of_maintenance(empty):
+    policy, times = MergingPolicy(min_segments=4, grace=0), []
+
+    async def publish(cluster):
+        await cluster.ns.set_policy(StreamPolicy(merging=policy), "spark")
+        for epoch in range(50):
+            await publish_batch(cluster.ns, "spark", epoch)
+            times.append((await cluster.ns.last("spark")).txid)
+            assert not (await cluster.ns.maintain()).failed
+            await asyncio.sleep(BATCH_MS / 1000)
+        return await stored(cluster, "spark")
+
+    with Cluster(empty) as cluster:
+        written = cluster.run(publish(cluster))
+    with a_day_later(empty) as cluster:
+        rest = cluster.run(direct.publish_merged(cluster, "spark", times, policy))
+        cluster.run(direct.publish(cluster, "spark", rest))
+        assert cluster.run(stored(cluster, "spark")) == written
+    assert [segment.records for segment, *_ in written] == [24, 24, 1, 1]

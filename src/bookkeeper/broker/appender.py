@@ -225,6 +225,8 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
     highest producer id whose state may be lost.
     """
     segments = partition_log.ledger_segments
+    if not any(each.status & PRODUCER_STATE for each in segments):
+        segments = await partition_log.all_ledger_segments()
     segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
     if segment is None:
         return ProducerTable(await forgotten(bool(segments) and segments[0].number > 1))

@@ -13,7 +13,7 @@ from functools import partial
 
 from ..errors import BookKeeperError, NotOwnerError, StreamConflictError
 from ..runtime import Runtime, TaskScope
-from ..streams.internal import Stream, Topic, compaction_policy
+from ..streams.internal import NEWEST, Stream, Topic, compaction_policy
 from .cluster import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules
@@ -128,7 +128,7 @@ class Cleaner:
         partition = self._partitions.open.get((topic.name, index))
         if partition is not None and partition.appender is not None:
             return False
-        if all(each.completed for each in (await stream.segments.load()).segments[-2:]):
+        if all(each.completed for each in (await stream.segments.listed(NEWEST))[-2:]):
             return False
         if await stream.owner() is None:
             with suppress(NotOwnerError):

@@ -354,7 +354,7 @@ class ConsumerApis:
             epoch, current, end = wanted["leader_epoch"], self._shared.cluster.epoch, await partition.latest()
             if not 0 <= epoch <= current:
                 return {}
-            diverges = end_of_epoch(partition.log.segments, epoch, current)
+            diverges = await end_of_epoch(partition.log.stream.history, partition.log.segments, epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}
 
         return await self._for_partitions(

@@ -5,6 +5,9 @@ the open segment of a native (non-Kafka) writer. The open segment of another bro
 acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
 
 The log remembers the entry at which each recent read ended. A read that soon continues there starts a read-ahead.
+
+A long segment list is loaded only at both ends, so that a takeover does not cost more for an old partition. A read in
+the gap between them loads more.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from ..client.entry import LedgerEntry
@@ -24,6 +27,7 @@ from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.internal import (
     DLSN,
+    NEWEST,
     PRODUCER_STATE,
     Entries,
     NamespaceContext,
@@ -33,6 +37,9 @@ from ..streams.internal import (
     Truncation,
     decode_stored,
     epoch_of,
+    has_gap,
+    omits_older,
+    position_of,
     start_offset,
     with_offsets,
 )
@@ -63,6 +70,17 @@ class _Archive:
     entries: Entries
     unfinished: StoredRecords | None = None
     """The entry that did not fit the previous read."""
+
+
+@dataclass(slots=True)
+class _Sizes:
+    """The cached sizes of a log's completed segments."""
+
+    by_ledger: dict[int, int] = field(default_factory=dict)
+    changes: int = 0
+    """Counts the changes of the segment list."""
+    total: tuple[int, int, int] = (-1, 0, 0)
+    """The value of `changes` at the last `completed_size`, and its result."""
 
 
 class ArchiveCursors:
@@ -115,9 +133,9 @@ class Log:
         self.lost_records = False
         """Whether records below `end` were dropped. Their offsets are used again, so a new `Log` must take over."""
         self.segments: list[SegmentMetadata] = []
-        """The segments whose first offset is known, including offloaded ones."""
+        """The segments with known offsets, including offloaded ones. Of a long list, its ends and what reads need."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
-        """The segments in the stream's own list, whose ledgers normally exist."""
+        """The stream's own list of segments, whose ledgers normally exist. Of a long list, only the newest."""
         self._context = context
         self._epoch = epoch
         self._archives = archives
@@ -137,7 +155,7 @@ class Log:
         self._refreshing = asyncio.Lock()
         self._refreshed: Sequence[SegmentMetadata] | None = None
         """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
-        self._sizes: dict[int, int] = {}  # of completed segments, by ledger id
+        self._sizes = _Sizes()
         self._closed = False
 
     @property
@@ -161,28 +179,51 @@ class Log:
         await self._stop_tailing()
         await self._cache_reader(None)
 
-    async def size_of(self, completed: Sequence[SegmentMetadata]) -> int:
-        """Return the bytes of the completed segments. Reads only the ledgers that the previous call did not have."""
-        ids = [each.stored_ledger_id for each in completed if each.stored_ledger_id is not None]
-        sizes = self._sizes = {each: self._sizes[each] for each in ids if each in self._sizes}
+    async def completed_size(self) -> tuple[int, int]:
+        """Return the bytes of the completed segments, and the highest number among them. Reads only the ledgers that
+        the previous call did not have."""
+        if (changes := self._sizes.changes) != self._sizes.total[0]:
+            completed = [each for each in await self.all_ledger_segments() if each.completed]
+            newest = completed[-1].last_number if completed else -1
+            self._sizes.total = changes, await self._size_of(completed), newest
+        return self._sizes.total[1:]
+
+    async def all_ledger_segments(self) -> Sequence[SegmentMetadata]:
+        """Return `ledger_segments` with any older ones that it omits."""
+        if not omits_older(newest := self.ledger_segments):
+            return newest
+        older = (await self.stream.segments.load()).segments
+        older = [each for each in older if each.number < newest[0].number]
+        return [*older, *(each for each in newest if not older or each.number > older[-1].last_number)]
+
+    async def _size_of(self, completed: Sequence[SegmentMetadata]) -> int:
+        ledgers = {  # the ledger of a truncated segment may be deleted
+            each.stored_ledger_id: None if each.truncation is Truncation.TRUNCATED else each.stored_bytes
+            for each in completed
+        }
+        recorded = sum(filter(None, ledgers.values()))
+        ids = [each for each, size in ledgers.items() if each is not None and size is None]
+        known = self._sizes.by_ledger
+        sizes = self._sizes.by_ledger = {each: known[each] for each in ids if each in known}
 
         async def read(ledger_id: int) -> None:
             sizes[ledger_id] = await self._context.ledgers.size(ledger_id)
 
         await gather_bounded(read, [each for each in ids if each not in sizes], CONCURRENT_SIZES)
-        return sum(sizes.values())
+        return recorded + sum(sizes.values())
 
     # --- the range of offsets ---
 
     async def follow(self) -> None:
         """Reload the segment list now and on every change. Raises `StreamNotFoundError` once the stream is deleted."""
-        async with aclosing((await self.load_stream()).segments.watch()) as changes:
+        async with aclosing((await self.load_stream()).segments.watch(NEWEST)) as changes:
             async for watched in changes:
                 async with self._refreshing:
+                    self._sizes.changes += 1
                     if self._refreshed is None:
                         await self._update(watched)
-                    elif not watched or watched != self._refreshed:  # either list may be the newer one
-                        await self._update()
+                    elif not watched or watched != self._refreshed or omits_older(watched):
+                        await self._update()  # either list may be the newer one
                     self._refreshed = None
 
     async def refresh(self) -> None:
@@ -196,8 +237,10 @@ class Log:
         """Update the partition's segments and offset range from the list `watched`, or from the store if it is None."""
         history = (await self.load_stream()).history
         before, end = (self.loaded, self.start, self.segments[-2:]), self.end
-        own = (await history.store.load()).segments if watched is None else watched
-        segments = with_offsets(await history.with_offloaded(own))
+        own = await history.store.listed(NEWEST) if watched is None else watched
+        segments = with_offsets(await history.ends(own))
+        if has_gap(segments) and _lacks_records(segments, self.segments, end):  # they may be in the gap
+            segments = with_offsets(await history.segments())
         if not self.lost_records and _lacks_records(segments, self.segments, end):
             if watched is not None:  # it may be older than `end`
                 await self._update()
@@ -214,14 +257,40 @@ class Log:
         native = last is not None and not last.completed and not last.status & PRODUCER_STATE
         if native or self._codec_read_at != -1:
             await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
-        self.segments, self.ledger_segments = segments, own
-        rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
-        self.compacted_end = next(rewritten, 0)
+        self._sizes.changes += own != self.ledger_segments or segments[:1] != self.segments[:1]
+        self.segments, self.ledger_segments, self.compacted_end = segments, own, _compacted_end(segments)
         self.end = max(self.end, 0 if last is None else last.sequence_id + last.records)
         await self._tail(last if native else None)
         self.loaded = True
         if before != (True, self.start, segments[-2:]):
             self._on_change()
+
+    async def position_at(self, offset: int) -> DLSN:
+        """Convert an offset in the log's range to a position."""
+        await self._include(offset)
+        segments = self.segments if self._gap_at(offset) is None else await self.stream.history.segments()
+        return await position_of(self.stream.history, with_offsets(segments), offset)
+
+    async def _include(self, offset: int) -> None:
+        """Add the segment with this offset to `segments` if that omits it, with more of its successors each time."""
+        if self._gap_at(offset) is None:
+            return
+        async with self._refreshing:
+            if (index := self._gap_at(offset)) is None:
+                return
+            segments = self.segments
+            found = with_offsets(await self.stream.history.at_sequence_id(offset, ahead=len(segments)))
+            after, before = segments[index - 1].last_number, segments[index].number
+            between = [each for each in found if after < each.number and each.last_number < before]
+            self.segments = [*segments[:index], *between, *segments[index:]]
+
+    def _gap_at(self, offset: int) -> int | None:
+        """Return the index in `segments` at which the segment with this offset is omitted, or None if it is not."""
+        index = bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)
+        if not 0 < index < len(self.segments):
+            return None
+        before, after = self.segments[index - 1 : index + 1]
+        return index if offset >= before.sequence_id + before.records and has_gap([before, after]) else None
 
     async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
         """Reload whether the stream's records have keys. Reads once per segment, as changes apply only to new ones."""
@@ -312,16 +381,18 @@ class Log:
             found += more
             offset, size = batches.offset, size + batches.size
             has_room = size <= options.max_bytes // 2 and self._context.runtime.now() < deadline
-            if offset >= self.end or (found and not self._continues_at(offset, has_room)):
+            if offset >= self.end or (found and not await self._continues_at(offset, has_room)):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
         if not found:
             return [empty_batch(first, offset, batches.epoch)], offset
         return [*found[:-1], extend_batch(found[-1], offset)], offset
 
-    def _continues_at(self, offset: int, has_room: bool) -> bool:
+    async def _continues_at(self, offset: int, has_room: bool) -> bool:
         """Return whether a read should go on because a completed segment starts at `offset`. One without records needs
         no room in the response."""
+        with suppress(BookKeeperError):  # the next read reports it
+            await self._include(offset)
         index = bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)
         if not index or (segment := self.segments[index - 1]).sequence_id != offset or not segment.completed:
             return False
@@ -365,6 +436,7 @@ class Log:
             if refreshed:
                 await self.refresh()
             await self._load_codec(self.segments)  # first: an open segment may be completed during an await
+            await self._include(offset)
             if (index := bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)) > 0:
                 segment = self.segments[index - 1]
                 if segment.completed and offset < segment.sequence_id + segment.records:
@@ -455,6 +527,18 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
         and not any(each.holds(old) for each in reversed(segments))
         for old in earlier[-2:]
     )
+
+
+def _compacted_end(segments: Sequence[SegmentMetadata]) -> int:
+    """Return the offset after the newest segment that was rewritten, or that may have been because it is omitted."""
+    following: list[SegmentMetadata] = []
+    for segment in reversed(segments):
+        if has_gap([segment, *following]):
+            return following[0].sequence_id
+        if segment.survivors is not None:
+            return segment.sequence_id + segment.records
+        following = [segment]
+    return 0
 
 
 def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:

@@ -30,7 +30,6 @@ from ..streams.internal import (
     TopicState,
     find_offset_at_latest_time,
     find_offset_at_time,
-    position_of,
 )
 from ..streams.internal import Truncation as Marking
 from .appender import Appender, Outcome, load_producers
@@ -373,8 +372,8 @@ class Partition:
         """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
-        completed = [each for each in self.log.ledger_segments if each.completed]
-        return await self.log.size_of(completed) + size * all(each.number < number for each in completed)
+        completed, newest = await self.log.completed_size()
+        return completed + size * (newest < number)
 
     async def delete_records(self, offset: int) -> int:
         """Delete the records before an offset, or all with -1. Return the new start of the log."""
@@ -393,7 +392,7 @@ class Partition:
             if self._in_open_segment(offset):
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
-            position = await position_of(stream.history, self.log.segments, max(offset, self.log.start))
+            position = await self.log.position_at(max(offset, self.log.start))
             await truncation.truncate(position)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.delete_truncated()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -16,12 +17,15 @@ from ..errors import BookKeeperError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.internal import (
+    NEWEST,
     PRODUCER_STATE,
+    Focus,
     SegmentMetadata,
     Stream,
     Topic,
     Truncation,
     effective_policy,
+    omits_older,
     upgraded_settings,
 )
 from .cluster import repeat
@@ -121,7 +125,7 @@ class Retention:
             """Return the retention policy with its size limit reduced by the open segment, which Kafka counts too."""
             if policy is None or policy.keep_bytes is None:
                 return policy
-            listed = (await stream.segments.load()).segments
+            listed = await stream.segments.listed(Focus(number))
             is_open = any(each.number == number and not each.completed for each in listed)
             return replace(policy, keep_bytes=max(policy.keep_bytes - size * is_open, 0))
 
@@ -134,11 +138,21 @@ class Retention:
         await stream.retain(applied, in_force)
         if not only_by_age and await stream.truncation().unread() is not None:
             return 0  # a subscriber may be holding segments, and its progress is not watched
-        segments = [*(await stream.segments.load()).segments]
+        segments = [*await _ends(stream, policy)]
         newest_truncated = [each.truncation for each in segments if each.completed] == [Truncation.TRUNCATED]
         if newest_truncated and not await stream.context.ledgers.size_of(segments[0]):
             del segments[0]  # only its record is left, which always stays
         return _seconds_left(segments, policy, self._runtime.wall_ms(), self._written(topic, index) is not None)
+
+
+async def _ends(stream: Stream, policy: RetentionPolicy) -> Sequence[SegmentMetadata]:
+    """Return at least the segments that `_seconds_left` considers: the oldest, and any open ones."""
+    if policy.min_segments:
+        return (await stream.segments.load()).segments
+    if not omits_older(newest := await stream.segments.listed(NEWEST)):
+        return newest
+    oldest = await stream.segments.listed(Focus(0, relist=False))
+    return [*(each for each in oldest if each.last_number < newest[0].number), *newest]
 
 
 def _seconds_left(segments: list[SegmentMetadata], policy: RetentionPolicy, now_ms: int, writing: bool) -> float:

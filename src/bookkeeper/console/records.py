@@ -66,7 +66,7 @@ async def _open(runtime: Runtime, namespace: Namespace, name: str, text: str) ->
         async with limit:
             start: StartAt = await resolved(namespace, name, parse_start(text, runtime.wall_ms()))
             if isinstance(start, tuple):  # `skip_truncated` would silently move a stale position
-                check_position(await (await Stream.load(namespace.context, name)).history.segments(), start)
+                check_position(await (await Stream.load(namespace.context, name)).history.near(start), start)
             return await namespace.open_reader(name, start, tail=False, skip_truncated=True, recover_abandoned=False)
     except (IncorrectParameterError, StalePositionError) as error:
         raise BadBodyError(str(error)) from None

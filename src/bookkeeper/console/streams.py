@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
-from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, StreamInfo, open_namespace
+from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_namespace
 from ..admin.http.messages import BadBodyError, Request
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
-from ..streams.internal import DLSN, SegmentMetadata, position_text, start_before
+from ..streams.internal import DLSN, Outline, SegmentMetadata, Stream, outline, position_text, start_before
 from . import records
 from .monitor import Monitor
 from .previews import PREVIEW_BYTES
@@ -64,11 +64,11 @@ class Streams:
 
     async def detail(self, request: Request) -> dict[str, Any]:
         namespace, name = await self.namespace(request), request.parameters.get("name", "")
-        info = await namespace.info(name)
+        start = request.integer("start")
+        info = await outline(await Stream.load(namespace.context, name), start + PAGE_SIZE + 1)
         live = {segment.ledger_id for segment in info.segments}
         copies = {copy.segment.ledger_id: copy.segment for copy in info.offloaded}
         segments = [*(copy for ledger_id, copy in copies.items() if ledger_id not in live), *info.segments][::-1]
-        start = request.integer("start")
         summary, subscribers, latest = await asyncio.gather(
             self._summary(namespace, info),
             part(_subscribers(namespace, name), 2 * PART_TIMEOUT_SECONDS),
@@ -93,13 +93,13 @@ class Streams:
 
     async def _row(self, namespace: Namespace, name: str) -> dict[str, Any]:
         try:
-            info = await namespace.info(name)
+            info = await outline(await Stream.load(namespace.context, name))
             summary, lag = await asyncio.gather(self._summary(namespace, info), part(_largest_lag(namespace, name)))
         except BookKeeperError as error:
             return {"name": name, "error": str(error)}
         return {**summary, "lag": lag}
 
-    async def _summary(self, namespace: Namespace, info: StreamInfo) -> dict[str, Any]:
+    async def _summary(self, namespace: Namespace, info: Outline) -> dict[str, Any]:
         is_open = bool(info.segments) and not info.segments[-1].completed
         return {
             "name": info.name,
@@ -109,11 +109,11 @@ class Streams:
             "writes": "" if info.owner is None else await self._writes(namespace, info, is_open),
             "records": info.records,
             "count": await part(namespace.count(info.name)),
-            "segment_count": len(info.segments),
-            "offloaded_count": len(info.offloaded),
+            "segment_count": info.segment_count,
+            "offloaded_count": info.offloaded_count,
         }
 
-    async def _writes(self, namespace: Namespace, info: StreamInfo, is_open: bool) -> str:
+    async def _writes(self, namespace: Namespace, info: Outline, is_open: bool) -> str:
         """Whether the bookies that are up let the owner append: "writing", "degraded" or "blocked"."""
         working = sum(self._monitor.state(bookie) == "writable" for bookie in self._monitor.available)
         stored = (await namespace.context.settings(info.name).policy()).replication

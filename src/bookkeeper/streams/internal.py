@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     # A stream and its namespace
     from .stream import Stream
+    from .outline import Outline, outline
     from .namespace import Columns
     from .context import NamespaceContext
     from .dlsn import DLSN, LOWER_BOUND, position_text
@@ -46,14 +47,14 @@ if TYPE_CHECKING:
 
     # Reading and seeking
     from .reading.compacted import CompactedSegment
-    from .reading.history import Entries, History
+    from .reading.history import END, Entries, History
     from .reading.queries import last_record
     from .reading.ranges import Layout, SegmentRange, Snapshot
     from .reading.reader import check_count
     from .reading.records import DecodedRecord, RecordBatch
     from .reading.search import decode_stored
     from .reading.seek import RangePlanner, find_offset_at_latest_time, find_offset_at_time, find_time, position_of
-    from .reading.segment_list import after, retained
+    from .reading.segment_list import after, has_gap, retained, with_offsets
     from .reading.starts import CLOCK_TXIDS, StartAt, checked_start, shown_time
     from .start_text import FORMS, Last, parse_start, resolved, start_before
     from .tags import check_position
@@ -74,7 +75,7 @@ if TYPE_CHECKING:
     from .names.naming import is_reserved, stream_name
     from .names.pages import is_page
     from .names.paths import COMPLETED, IDENTIFIER, RENAMING, LogPaths
-    from .names.windows import NEWEST, Focus
+    from .names.windows import NEWEST, Focus, omits_older
 
     # Stored formats
     from .formats.binding import HEAD, Binding, decode_binding
@@ -218,7 +219,6 @@ if TYPE_CHECKING:
         resume_offset,
         start_offset,
         stream_offsets,
-        with_offsets,
     )
 
     # Kafka's ACLs and users
@@ -254,6 +254,7 @@ if TYPE_CHECKING:
 
 _EXPORTS = {
     "stream": "Stream",
+    "outline": "Outline outline",
     "namespace": "Columns",
     "context": "NamespaceContext",
     "dlsn": "DLSN LOWER_BOUND position_text",
@@ -270,14 +271,14 @@ _EXPORTS = {
     "publishing.publisher": "Publisher",
     "publishing.staging": "SINKS run_path sink_path",
     "reading.compacted": "CompactedSegment",
-    "reading.history": "Entries History",
+    "reading.history": "END Entries History",
     "reading.queries": "last_record",
     "reading.ranges": "Layout SegmentRange Snapshot",
     "reading.reader": "check_count",
     "reading.records": "DecodedRecord RecordBatch",
     "reading.search": "decode_stored",
     "reading.seek": "RangePlanner find_offset_at_latest_time find_offset_at_time find_time position_of",
-    "reading.segment_list": "after retained",
+    "reading.segment_list": "after has_gap retained with_offsets",
     "reading.starts": "CLOCK_TXIDS StartAt checked_start shown_time",
     "start_text": "FORMS Last parse_start resolved start_before",
     "tags": "check_position",
@@ -294,7 +295,7 @@ _EXPORTS = {
     "names.naming": "is_reserved stream_name",
     "names.pages": "is_page",
     "names.paths": "COMPLETED IDENTIFIER RENAMING LogPaths",
-    "names.windows": "NEWEST Focus",
+    "names.windows": "NEWEST Focus omits_older",
     "formats.binding": "HEAD Binding decode_binding",
     "formats.blocks": "decode_block",
     "formats.codec": "MAX_BODY_BYTES",
@@ -341,7 +342,7 @@ _EXPORTS = {
     ),
     "topics.offsets": (
         "Lag Progress end_of_epoch epoch_of group_progress groups_lag partition_offsets resume_offset start_offset "
-        "stream_offsets with_offsets"
+        "stream_offsets"
     ),
     "topics.acls": (
         "CLUSTER_NAME OPERATIONS WILDCARD Acl AclFilter Acls InvalidAclError Operation PatternType Permission "

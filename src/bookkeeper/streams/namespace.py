@@ -336,7 +336,7 @@ class Namespace:
         Later appends raise `EndOfStreamError`, and so do tailing readers that reach the end of the stream. This call
         raises the same errors as `open_writer`.
         """
-        if (await self.info(name)).sealed:
+        if (await self._stream(name)).records.max_txid.value == END_TXID:
             return
         async with self.open_writer(name, lock_timeout=lock_timeout) as writer:
             if writer.last_txid != END_TXID:

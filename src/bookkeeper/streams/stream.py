@@ -28,6 +28,7 @@ from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
+from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
 from .reading.history import Catalog, History
@@ -136,6 +137,7 @@ class Stream:
     async def recover(self, lock_timeout: float | None, *, drop_missing: bool = False) -> None:
         """Take the lock and complete the segments that a failed writer left open."""
         store = self.segments.owned(await self.lock(lock_timeout))
+        store.windowed = True
         on_drop = partial(self.context.tree.make, self.paths.reused)
         try:
             await recover_stream(store, self.context.runtime.wall_ms(), drop_missing=drop_missing, on_drop=on_drop)
@@ -241,7 +243,7 @@ class Stream:
         """Hide the records before a position; with `delete`, also delete the fully truncated segments."""
         truncation = self.truncation()
         if before.tag is not None:
-            check_position(await self.history.segments(), before)
+            check_position(await self.history.near(before), before)
         begins = await truncation.truncate(before.tagged(None))
         return Retained(begins, await truncation.delete_truncated() if delete else ())
 
@@ -272,7 +274,7 @@ class Stream:
 
     async def _complete_expired(self, max_age: float) -> None:
         """Complete a dead writer's open segment, which would otherwise never expire."""
-        segments = (await self.segments.load()).segments
+        segments = await self.segments.listed(NEWEST)
         if not segments or segments[-1].completed or await self.owner() is not None:
             return
         now_ms = self.context.runtime.wall_ms()

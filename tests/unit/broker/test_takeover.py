@@ -47,8 +47,8 @@ async def test_a_takeover_makes_a_bounded_number_of_metadata_calls_per_partition
 async def test_a_late_result_of_the_segment_watch_does_not_replace_a_newer_list(k, monkeypatch):
     results, watch = asyncio.Semaphore(0), NamedSegments.watch
 
-    async def delayed(self):
-        async with aclosing(watch(self)) as changes:
+    async def delayed(self, focus):
+        async with aclosing(watch(self, focus)) as changes:
             async for segments in changes:
                 await results.acquire()
                 yield segments

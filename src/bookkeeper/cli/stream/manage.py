@@ -11,7 +11,7 @@ import typer
 from ... import Compacted, Namespace, Retained, StreamInfo, StreamSchema
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import DLSN, SegmentMetadata, Stream, after, position_text
+from ...streams.internal import DLSN, NEWEST, SegmentMetadata, Stream, after, position_text
 from ..options import JsonOption, grouped
 from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table, sure
 from .common import (
@@ -167,7 +167,8 @@ def truncate(
     before, stream = parse_position(position), at.describe(name)
 
     async def find(namespace: Namespace, _: Runtime) -> tuple[int, DLSN]:
-        return await _identity(namespace, name), after((await namespace.info(name)).segments)
+        found = await Stream.load(namespace.context, name)
+        return found.records.life, after(await found.segments.listed(NEWEST))
 
     life, end = at.run(find)
     if before > end:
@@ -315,7 +316,7 @@ def subscribers(
     lags: dict[str, int] = {}
 
     async def work(namespace: Namespace, _: Runtime) -> dict[str, DLSN | None]:
-        await namespace.info(name)
+        await Stream.load(namespace.context, name)
         subscriptions = namespace.subscriptions(name)
         known = await subscriptions.list()
         if delete is not None:

@@ -242,8 +242,8 @@ async def _is_compacted(namespace: Namespace, name: str) -> bool:
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
     index = namespace.offloads(name)
     life = await index.life()
-    segments = (await namespace.info(name)).segments
-    done = await index.load()
+    segments = (await (await namespace.segment_store(name)).load()).segments
+    done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,6 +13,7 @@ from ... import EARLIEST, Namespace, Record, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...streams.internal import (
     DLSN,
+    END,
     History,
     RangePlanner,
     SegmentMetadata,
@@ -68,8 +69,8 @@ class StreamPlanner(Planner):
         """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
 
-    async def _load(self, name: str, since: DLSN = EARLIEST) -> RangePlanner:
-        """Reload the list and sizes of a stream's segments, and return its planner. Raises `StreamNotFoundError`."""
+    async def _load(self, name: str, load: Callable[[RangePlanner], Awaitable[None]]) -> RangePlanner:
+        """Reload a stream's segments by calling `load` on its planner. Returns that. Raises `StreamNotFoundError`."""
 
         async def history() -> History:
             return (await Stream.load(self._namespace.context, name)).history
@@ -81,13 +82,16 @@ class StreamPlanner(Planner):
         if (stream := self._streams.pop(name, None)) is None:
             on_loss = partial(report_loss, self._options, name)
             stream = RangePlanner(await history(), history, measure, on_loss, self._options.read_from)
-        await stream.load(since)
+        await load(stream)
         if stream.layout.at(0) is not None:
             raise OptionError(f"stream {name} has segments in DistributedLog's format 1, which Spark cannot read")
         if any(not last.completed for last in stream.layout.segments[-1:]) and await self._recover(name):
-            await stream.load(since)
+            await load(stream)
         self._streams[name] = stream
         return stream
+
+    async def _load_near(self, name: str, position: DLSN) -> RangePlanner:
+        return await self._load(name, partial(RangePlanner.load_near, position=position))
 
     async def _recover(self, name: str) -> bool:
         """Make the last records of a dead writer visible; return whether there were any."""
@@ -122,17 +126,23 @@ class StreamPlanner(Planner):
         return found
 
     async def _position(self, name: str, wanted: RequestedOffsets, bounds: TaskBounds | None) -> DLSN:
-        stream = await self._load(name)  # first, so that a record arriving later is found or lies beyond the end
-        layout, start = stream.layout, wanted.of(name)
-        if isinstance(start, DLSN | AtSequenceId):
-            return await stream.locate(start if isinstance(start, DLSN) else SequenceId(start.number))
-        end = layout.latest
+        start = wanted.of(name)
+        if isinstance(start, DLSN):
+            return await (await self._load_near(name, start)).locate(start)
+        if start != LATEST and not isinstance(start, AtTxid | AtSequenceId):
+            return (await self._load_near(name, EARLIEST)).layout.earliest
+        stream = await self._load_near(name, END)  # first, so that a later record is found or lies beyond the end
+        if isinstance(start, AtSequenceId):
+            return await stream.locate(SequenceId(start.number))
+        end = stream.layout.latest
         if not isinstance(start, AtTxid):
-            return end if start == LATEST else layout.earliest
-        by_time, copy = wanted.by_time and await stream.history.keyed(), stream.file_to_search(start.txid)
+            return end
+        by_time = wanted.by_time and await stream.history.keyed()
         if by_time and bounds is not None:
             bounds.times[name] = start.txid
-            return end if bounds.upper else layout.earliest
+            return end if bounds.upper else (await self._load_near(name, EARLIEST)).layout.earliest
+        await (stream.load_all() if by_time else stream.load_txid(start.txid))
+        layout, copy = stream.layout, stream.file_to_search(start.txid)
         if by_time:
             match = await find_time(stream.history, layout.segments, start.txid, _timestamp)
             found = end if match is None else match[0].position
@@ -164,16 +174,20 @@ class StreamPlanner(Planner):
         for name in await selected_streams(self._namespace, self._topics, self._options) if target is None else target:
             if name not in known:
                 with suppress(StreamNotFoundError):  # deleted after it was listed
-                    found[name] = (await self._load(name)).layout.earliest
+                    found[name] = (await self._load_near(name, EARLIEST)).layout.earliest
         return found
 
-    async def _resume(self, positions: Positions, reached: Offset | None = None) -> Positions:
+    async def _resume(
+        self, positions: Positions, reached: Offset | None = None, ends: Positions | None = None
+    ) -> Positions:
         """Return the position at which reading resumes in each stream in `positions`, after reloading its metadata. If
-        the query's current offset (`reached`) is given, also report streams overwritten since that offset."""
+        the query's current offset (`reached`) is given, also report streams overwritten since that offset.
+        If `ends` is given, later segments need not be loaded."""
         starts = {}
         for name, position in positions.items():
             try:
-                stream = await self._load(name, position)
+                until = END if ends is None else ends[name]
+                stream = await self._load(name, partial(RangePlanner.load, since=position, until=until))
             except StreamNotFoundError as error:
                 report_loss(self._options, name, f"it no longer exists: {error}")
                 if not self._options.discovers:  # else the loss is accepted, and the query forgets the stream
@@ -241,7 +255,7 @@ class StreamPlanner(Planner):
 
     async def _partitions(self, starts: Positions, ends: Positions, *, running: bool = True) -> list[Partition]:
         if not (running and all(self._is_loaded(name, start, ends[name]) for name, start in starts.items())):
-            starts = await self._resume(starts)
+            starts = await self._resume(starts, ends=ends)
         streams = {name: self._streams[name] for name in starts if name in self._streams}
         ranges = {name: found for name, stream in streams.items() if (found := stream.ranges(starts[name], ends[name]))}
         partitions, typed = await self._split(ranges), self._options.typed

@@ -17,7 +17,7 @@ from itertools import repeat
 import numpy as np
 
 from ... import Codec, Namespace, SchemaError
-from ...streams.internal import DataType, buffers, encode_keyed, join_keyed
+from ...streams.internal import NEWEST, DataType, Stream, buffers, encode_keyed, join_keyed
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .record_fields import Column, Fields
@@ -74,7 +74,9 @@ class RecordEncoder:
         codec = await self._namespace.codec(stream)
         if codec is Codec.KV1 or not fields.wants_keys:
             return codec
-        if await self._namespace.context.logs.max_segment(stream) and (await self._namespace.info(stream)).segments:
+        context = self._namespace.context
+        was_written = await context.logs.max_segment(stream)
+        if was_written and await (await Stream.load(context, stream)).segments.listed(NEWEST):
             if fields.row is None and fields.times is not None:
                 log.warning("stream %s cannot store the column timestamp; %s", stream, _convert_hint(stream))
             return codec

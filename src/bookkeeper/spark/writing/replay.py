@@ -127,7 +127,7 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
     last = marker.streams[name][1]
     if await namespace.context.logs.max_segment(name) < last:
         return False
-    segments = await (await Stream.load(namespace.context, name)).history.segments()
+    segments = await (await Stream.load(namespace.context, name)).history.near(DLSN(last, 0, 0))
     return marker.parts > 0 or all(
         (each.merged.first_completed_ms if each.merged else each.completed_ms) <= marker.time <= each.completed_ms
         for each in segments

@@ -2,6 +2,5 @@
 
 from .errors import ArchiveError
 from .reading import find_txid, read_entries
-from .segments import with_copies
 
-__all__ = ["ArchiveError", "find_txid", "read_entries", "with_copies"]
+__all__ = ["ArchiveError", "find_txid", "read_entries"]

@@ -97,6 +97,8 @@ class SegmentList(Generic[S]):
         """Decoded pages with their data, so that reading all records again does not decode them again."""
         self.names: tuple[str, ...] = ()
         """The listing of the latest `refresh`."""
+        self._numbered: tuple[Sequence[str], list[str] | None, int] = (), None, 0
+        """The latest names that a window was taken from, their order by number, and their number of segments."""
         self._updating = asyncio.Lock()
         """Serialises cache updates, because `refresh` and `watch` may run concurrently."""
         self.reads = 0
@@ -106,6 +108,7 @@ class SegmentList(Generic[S]):
         """Return a copy of this cache without the newest segments, so that a new writer reads their metadata afresh. A
         rollback of the metadata store can change that metadata in a way that the cache cannot detect."""
         other = SegmentList(self._tree, self._paths, self._codec)
+        other._numbered = self._numbered
         other._listing, other._known, other._pages = self._listing, self._known.copy(), self._pages.copy()
         for name in names_of_interest_to_a_writer(self._known):
             del other._known[name]
@@ -124,8 +127,9 @@ class SegmentList(Generic[S]):
         - `interest`: a function that picks the metadata nodes to read. The result may then have gaps and is not cached.
         - `focus`: identifies the segment that the caller needs. Segments far from it may then be omitted.
         """
-        for _ in range(LISTINGS):
-            listing = await self._tree.children(self._paths.segments, fresh=True)
+        for attempt in range(LISTINGS):
+            listing = None if attempt or focus is None or focus.relist else self._listing
+            listing = listing or await self._tree.children(self._paths.segments, fresh=True)
             if listing is None:
                 raise StreamNotFoundError(f"there is no stream {self._paths.name}")
             self.names = listing.names
@@ -141,10 +145,13 @@ class SegmentList(Generic[S]):
                     return segments
         raise StreamStateError(f"the segments of stream {self._paths.name} change faster than they can be read")
 
-    async def named(self) -> dict[str, list[S]]:
+    async def named(self, focus: Focus | None = None) -> dict[str, list[S]]:
         """Reload the segments and return them in order, grouped by the name of the metadata node that stores them."""
-        await self.refresh()
-        return self._in_order(self._known)
+        found, number = await self.refresh(focus=focus), self._codec.number
+        if not isinstance(found, Window):
+            return self._in_order(self._known)
+        wanted = range(number(found[0]), number(found[-1]) + 1)
+        return self._in_order({name: some for name, some in self._known.items() if number(some[0]) in wanted})
 
     async def watch(self, focus: Focus | None = None) -> AsyncGenerator[list[S], None]:
         """Yield the segment list now and after each change. Raises `StreamNotFoundError`, `StreamStateError`."""
@@ -194,17 +201,20 @@ class SegmentList(Generic[S]):
         return list(chain.from_iterable(found))
 
     async def _window(self, names: Sequence[str], focus: Focus) -> Window[S] | None:
-        if (ordered := by_number(names)) is None:
+        if names != self._numbered[0]:
+            self._numbered = names, by_number(names), count_segments(names)
+        _, ordered, total = self._numbered
+        if ordered is None:
             return None
         index = (
             index_of(ordered, focus.number) if focus.is_before is None else await self._bisect(ordered, focus.is_before)
         )
-        part = around(ordered, index, focus.ahead)
+        part = around(ordered, index, focus)
         segments = list(chain.from_iterable((await self._records(ordered[part])).values()))
         first, last = numbers_of(ordered[part.start]), numbers_of(ordered[part.stop - 1])
         if not self._codec.cover(segments, range(first.start, last.stop)):
             return None
-        return Window(segments, at_start=part.start == 0, at_end=part.stop == len(ordered), total=count_segments(names))
+        return Window(segments, at_start=part.start == 0, at_end=part.stop == len(ordered), total=total)
 
     async def _bisect(self, ordered: Sequence[str], is_before: Callable[[S], bool]) -> int:
         low, high = 0, len(ordered)

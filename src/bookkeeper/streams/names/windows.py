@@ -36,9 +36,15 @@ class Focus:
     """Instead of `number`: the first segment for which this is false. It must be false for all later ones too."""
     ahead: int = 0
     """Further records to include after the focus."""
+    behind: int = 0
+    """Further records to include before it."""
+    relist: bool = True
+    """If False, the caller's previous listing may be used again."""
 
 
 NEWEST = Focus()
+ALL = 2**62
+"""As `ahead` or `behind`: up to the end or the start of the list."""
 
 
 class Window(list[S]):
@@ -50,6 +56,14 @@ class Window(list[S]):
         self.at_end = at_end
         self.total = total
         """Segments in the whole list."""
+
+
+def omits_older(segments: Sequence[Any]) -> bool:
+    return isinstance(segments, Window) and not segments.at_start
+
+
+def omits_newer(segments: Sequence[Any]) -> bool:
+    return isinstance(segments, Window) and not segments.at_end
 
 
 def numbers_of(name: str) -> range:
@@ -78,8 +92,8 @@ def index_of(ordered: Sequence[str], number: int) -> int:
     return bisect_left(ordered, True, key=lambda name: numbers_of(name).stop > number)
 
 
-def around(ordered: Sequence[str], index: int, ahead: int) -> slice:
+def around(ordered: Sequence[str], index: int, focus: Focus) -> slice:
     """Return the slice of a long segment list to load for a reader of the segment at `index`. A slice that ends near
     the end of the list is extended to include all in-progress segments."""
-    start, stop = max(min(index, len(ordered) - 1) - MARGIN, 0), index + 1 + MARGIN + ahead
+    start, stop = max(min(index, len(ordered) - 1) - MARGIN - focus.behind, 0), index + 1 + MARGIN + focus.ahead
     return slice(start, stop if stop < len(ordered) - MARGIN else len(ordered))

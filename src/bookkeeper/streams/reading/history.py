@@ -14,25 +14,29 @@ from typing import TypeVar
 from ...client.reader import LedgerReader
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
 from ...runtime.api import Runtime
-from ..archive import find_txid, read_entries, with_copies
+from ..archive import find_txid, read_entries
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
-from ..names.windows import Focus, Window
+from ..names.windows import NEWEST, Focus, Window, omits_older
 from ..retention.mark import Mark
-from ..retention.offloaded import Offloaded, OffloadIndex
+from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments import SegmentStore
 from ..tags import first_unseen, has_issuer
 from .compacted import CompactedSegment, Original, Regrouping, originals
 from .search import decode_stored, find_in_ledger
-from .segment_list import after, lacks_number, numbered, still_retained, version_of
+from .segment_list import after, lacks_number, numbered, retained, still_retained, version_of
+from .starts import EARLIEST
 
 T = TypeVar("T")
 
 Entries = AsyncGenerator[tuple[int, StoredRecords], None]
 Originals = AsyncGenerator[Original, None]
+
+END = DLSN(2**62, 0, 0)
+"""Beyond the end of every stream."""
 
 ARCHIVE_SEEK_ENTRIES = 32
 """A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
@@ -86,38 +90,79 @@ class History:
         """Return the segments that a reader needs to resume at `position`, or all segments if `position` is None."""
         if position is None:
             return await self.segments()
-        return await self.sufficient(await self.store.listed(Focus(position.segment, ahead=ahead)), position)
+        return await self.sufficient(await self.store.listed(Focus(position.segment, ahead=ahead)), position, ahead)
 
-    async def search(self, is_before: Callable[[SegmentMetadata], bool]) -> Sequence[SegmentMetadata]:
+    async def search(self, is_before: Callable[[SegmentMetadata], bool], ahead: int = 0) -> Sequence[SegmentMetadata]:
         """Search for the first segment for which the predicate `is_before` is false. Return all or part of the segment
         list, including that segment and its predecessor if they exist."""
-        live = await self.store.listed(Focus(is_before=is_before))
-        found = next((segment for segment in live if not is_before(segment)), None)
-        return await self.sufficient(live, after(live) if found is None else DLSN(found.number, 0, 0))
 
-    async def sufficient(self, live: Sequence[SegmentMetadata], position: DLSN) -> Sequence[SegmentMetadata]:
-        """Return the segments needed to read from `position`: the caller's list `live` if that is enough, otherwise the
-        stream's full list, including offloaded segments."""
-        if not isinstance(live, Window):
-            return await self.with_offloaded(live)
-        self.is_long = self._had_completed = True
-        if not _decides(live, position):
-            return await self.segments()
-        if live.at_start:
-            return live if await self.with_offloaded(live) is live else await self.segments()
-        if self.catalog is not None:
-            await self.catalog.check_identity()
-        return live
+        def position_in(segments: Sequence[SegmentMetadata]) -> DLSN:
+            found = next((segment for segment in segments if not is_before(segment)), None)
+            return after(segments) if found is None else DLSN(found.number, 0, 0)
 
-    async def with_offloaded(self, live: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+        focus = Focus(is_before=is_before, ahead=ahead)
+        return await self._sufficient(await self.store.listed(focus), focus, position_in)
+
+    async def at_sequence_id(self, wanted: int, ahead: int = 0) -> Sequence[SegmentMetadata]:
+        """Return all or part of the segment list, including the segment with this sequence id if there is one."""
+        ordered = True
+
+        def is_before(segment: SegmentMetadata) -> bool:
+            nonlocal ordered
+            ordered &= not segment.completed or segment.sequence_id >= 0  # layouts before version 5 have no ids
+            return segment.completed and segment.sequence_id + segment.records <= wanted
+
+        found = await self.search(is_before, ahead)
+        return found if ordered else await self.segments()
+
+    async def at_txid(self, txid: int) -> Sequence[SegmentMetadata]:
+        """Return all or part of the segment list, including the first segment that reaches this transaction id."""
+        return await self.search(lambda each: each.completed and max(each.first_txid, each.last_txid) < txid)
+
+    async def sufficient(
+        self, live: Sequence[SegmentMetadata], position: DLSN, ahead: int = 0
+    ) -> Sequence[SegmentMetadata]:
+        """Return the segments needed to read from `position`, including offloaded ones: the caller's list `live` or a
+        window if that is enough, otherwise the stream's full list."""
+        return await self._sufficient(live, Focus(position.segment, ahead=ahead), lambda _: position)
+
+    async def _sufficient(
+        self, live: Sequence[SegmentMetadata], focus: Focus, position_in: Callable[[Sequence[SegmentMetadata]], DLSN]
+    ) -> Sequence[SegmentMetadata]:
+        found = await self.with_offloaded(live, focus)
+        if isinstance(found, Window):
+            self.is_long = self._had_completed = True
+            return found if _decides(found, position_in(found)) else await self.segments()
+        return await self.segments() if isinstance(live, Window) else found
+
+    async def ends(self, newest: Sequence[SegmentMetadata] | None = None) -> Sequence[SegmentMetadata]:
+        """Return the segments in order, possibly with one gap between the oldest retained ones and the newest. The gap
+        has only retained, completed segments with sequence ids.
+
+        - `newest`: the result of listing the store with the focus `NEWEST`, if the caller has it.
+        """
+        live = await self.store.listed(NEWEST) if newest is None else newest
+        if not omits_older(last := await self.sufficient(live, END)):
+            return last
+        if omits_older(live):
+            live = await self.store.listed(Focus(0, relist=False))
+        first = [each for each in await self.sufficient(live, EARLIEST) if each.last_number < last[0].number]
+        if retained(first) and all(each.sequence_id >= 0 for each in (first[-1], last[0])):
+            return [*first, *last]
+        return await self.segments()
+
+    async def with_offloaded(
+        self, live: Sequence[SegmentMetadata], focus: Focus | None = None
+    ) -> Sequence[SegmentMetadata]:
         if self.catalog is None:
             return live
         if any(segment.completed for segment in live):
             self._had_completed = True
         elif self._had_completed:
             await self.catalog.check_not_emptied()
-        if live and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
-            live = with_copies(live, await self.catalog.offloads.load())
+        if live and not omits_older(live) and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
+            offloads = self.catalog.offloads
+            live = with_copies(live, await offloads.load()) if focus is None else await offloads._around(live, focus)
         await self.catalog.check_identity()  # last, so that it covers everything read before
         return live
 

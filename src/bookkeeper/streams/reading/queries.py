@@ -6,16 +6,18 @@ needs one entry of a segment at most, however long it is.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import aclosing
 
 from ...errors import BKError, NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
-from ..formats.segment import SegmentMetadata
+from ..formats.segment import SegmentMetadata, Truncation
+from ..names.windows import ALL, Window, omits_newer, omits_older
 from ..segments import SegmentStore
 from ..tags import check_position
 from .compacted import Original
-from .history import Catalog, History, visible_end
+from .history import END, Catalog, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
 from .search import decode_stored
@@ -33,7 +35,16 @@ async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> R
 async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
     """Return the newest visible record. Raises `StreamEmptyError`."""
     history = History(store, catalog)
-    segments = await history.segments()
+    segments = await history.near(END)
+    found = await _last_in(history, segments)
+    if found is None and omits_older(segments):
+        found = await _last_in(history, await history.segments())
+    if found is None:
+        raise StreamEmptyError("the stream has no records")
+    return found
+
+
+async def _last_in(history: History, segments: Sequence[SegmentMetadata]) -> Record | None:
     keyed, schema = await history.keyed(), await history.schema()
     for segment in reversed(retained(segments)):
         if segment.completed and not segment.stored_records:
@@ -48,7 +59,7 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
             member, entry, stored = found
             batch = batch_type(keyed, schema, member.tag)(await history.numbered(segments, member), entry, stored)
             return list(batch.records())[-1]
-    raise StreamEmptyError("the stream has no records")
+    return None
 
 
 async def _last_entry(history: History, segment: SegmentMetadata) -> Original | None:
@@ -78,8 +89,8 @@ async def _last_entry(history: History, segment: SegmentMetadata) -> Original | 
 
 async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, catalog: Catalog | None = None) -> int:
     """Count the retained records from `start` to before `until`, or to the visible end if that is None."""
-    history, total = History(store, catalog), 0
-    segments = await history.segments()
+    history = History(store, catalog)
+    segments, total = await _range_ends(history, start, END if until is None else until)
     check_position(segments, start)
     for segment in retained(segments):
         first, end = max(start, segment.first), segment.following
@@ -94,11 +105,34 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
     return total
 
 
+async def _range_ends(history: History, start: DLSN, until: DLSN) -> tuple[Sequence[SegmentMetadata], int]:
+    """Return the segments at both ends of a range, and the number of records in the omitted ones between them.
+
+    Sequence ids give that number unless records were removed. Compaction proceeds from the oldest segment, so it has
+    processed none after one that it has not.
+    """
+    first = await history.near(start)
+    if not omits_newer(first) or until <= (before := first[-1]).following:
+        return first, 0
+    if before.cleaned is None and before.sequence_id >= 0:
+        last = [each for each in await history.near(until) if each.number > before.last_number]
+        if last and last[0].number == before.last_number + 1:
+            return [*first, *last], 0
+        if last and last[0].number <= until.segment and last[0].truncation is Truncation.ACTIVE:
+            omitted = last[0].sequence_id - before.sequence_id - before.records
+            if omitted >= 0:
+                return [*first, *last], omitted
+    return await history.near(start, ALL), 0
+
+
 async def sequence_id_before(history: History, record: Record, count: int) -> int:
     """Return the sequence id `count` records before `record` (at least 0), skipping those that compaction removed."""
-    segments = await history.segments()
-    if all(each.survivors is None for each in segments):
-        return max(record.sequence_id - count, 0)
+    wanted = max(record.sequence_id - count, 0)
+    segments = await history.at_sequence_id(wanted)
+    if all(each.cleaned is None for each in segments):
+        return wanted
+    if isinstance(segments, Window):
+        segments = await history.segments()
     for segment in reversed([each for each in retained(segments) if each.number <= record.segment]):
         if (count := count - await history.stored_before(segment, record.position)) <= 0:
             before = await history.records_before(segment, await history.find_stored(segment, -count))

@@ -271,9 +271,8 @@ class Scan:
         focus = Focus(self._position.segment, ahead=self._ahead)
         async with aclosing(self._history.store.watch(focus)) as lists:  # a watch outlasts an outage of the store
             async for live in lists:
-                if (
-                    start := await self._start_in_new(await self._history.sufficient(live, self._position))
-                ) is not None:
+                segments = await self._history.sufficient(live, self._position, self._ahead)
+                if (start := await self._start_in_new(segments)) is not None:
                     return start
                 self._on_wait()
         return None

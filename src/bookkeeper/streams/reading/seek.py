@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
 from ...errors import (
     IncorrectParameterError,
@@ -28,22 +29,21 @@ from ..abandoned import Abandoned
 from ..arguments import epoch_ms
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import CorruptEntryError, TruncatedError
-from ..first_entry import legacy_tag
+from ..first_entry import legacy_tag, verifiable
 from ..formats.records import END_TXID
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
-from ..retention.offloaded import Offloaded
+from ..names import windows
+from ..names.windows import ALL, Focus, Window, omits_newer
+from ..retention.offloaded import Offloaded, with_copies
 from ..segments import segments_from
 from ..tags import check_position, first_unseen, follows_purged_anchor, issued
-from .history import History, StillOpen, visible_end
+from .history import END, History, StillOpen, visible_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .records import Record, batch_type
-from .segment_list import after, find_txid, first_retained, numbered, retained, still_retained
+from .segment_list import after, find_txid, first_retained, has_gap, numbered, retained, still_retained, with_offsets
 from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
 
 log = logging.getLogger(__name__)
-
-END = DLSN(2**62, 0, 0)
-"""Beyond the end of every stream."""
 
 CONCURRENT_LEDGERS = 32
 
@@ -167,25 +167,13 @@ async def _segments_for(history: History, start: StartAt) -> Sequence[SegmentMet
     if isinstance(start, DLSN | Latest):
         return await history.near(start if isinstance(start, DLSN) else END)
     if isinstance(start, SequenceId):
-        return await _segments_at_sequence_id(history, start.sequence_id)
+        return await history.at_sequence_id(start.sequence_id)
     txid = start.txid if isinstance(start, TxId) else max(epoch_ms(start), 0)
     if isinstance(start, TxId) or not await history.keyed():
-        found = await history.search(lambda each: each.completed and max(each.first_txid, each.last_txid) < txid)
+        found = await history.at_txid(txid)
         if isinstance(start, TxId) or any(each.first_txid in CLOCK_TXIDS for each in found):
             return found
     return await history.segments()
-
-
-async def _segments_at_sequence_id(history: History, wanted: int) -> Sequence[SegmentMetadata]:
-    ordered = True
-
-    def is_before(segment: SegmentMetadata) -> bool:
-        nonlocal ordered
-        ordered &= not segment.completed or segment.sequence_id >= 0  # layouts before version 5 have no ids
-        return segment.completed and segment.sequence_id + segment.records <= wanted
-
-    found = await history.search(is_before)
-    return found if ordered else await history.segments()
 
 
 async def _resolve(
@@ -337,8 +325,16 @@ async def find_time(
 
 
 async def find_offset_at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[int, int] | None:
-    """Return the sequence id and time of a partition's first visible record whose time is at least `ms`."""
-    found = await find_time(history, segments, ms, _decodable_time, partition=True)
+    """Return the sequence id and time of a partition's first visible record whose time is at least `ms`. `segments` are
+    those with offsets, and may have a gap."""
+    search = partial(find_time, history, ms=ms, time_of=_decodable_time, partition=True)
+    if not has_gap(segments):
+        found = await search(segments)
+    else:
+        # Transaction ids never decrease, so if the first is a time, the later ones are too.
+        near = await history.at_txid(ms) if segments[0].first_txid in CLOCK_TXIDS else await history.segments()
+        if (found := await search(with_offsets(near))) is None and omits_newer(near):
+            found = await search(with_offsets(await history.segments()))
     return None if found is None else (found[0].sequence_id, found[1])
 
 
@@ -354,6 +350,7 @@ async def find_offset_at_latest_time(
     if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
         return found
     best, keyed = (-1, 0), await history.keyed()
+    segments = with_offsets(await history.segments()) if has_gap(segments) else segments
     for segment in reversed(retained(segments)):
         if not (_is_clocked(segment) and segment.completed and segment.last_txid < best[0]):
             async with aclosing(_records(history, segment, segment.first, keyed)) as records:
@@ -438,19 +435,39 @@ class RangePlanner:
         self.history = history
         self.layout = Layout(())
         """The result of the last `load`."""
+        self._is_partial = False
+        """Whether `layout` may omit segments."""
         self._reopen = reopen
         self._measure = measure
         self._on_loss = on_loss
         self._read_from = read_from
 
-    async def load(self, since: DLSN = EARLIEST) -> None:
-        """Reload the segment list, and the sizes of the segments from `since` on. Raises `StreamNotFoundError`."""
+    async def load(self, since: DLSN = EARLIEST, until: DLSN = END) -> None:
+        """Reload the segment list, and the sizes of the segments from `since` on. A long list is limited to the
+        segments from `since` to `until` and their neighbours. Raises `StreamNotFoundError`."""
+        await self._load(since, since, min(max(until.segment - since.segment, 0), ALL))
+
+    async def load_near(self, position: DLSN) -> None:
+        """Reload and measure the segments near a position, or all if they are few. Raises `StreamNotFoundError`."""
+        await self._load(EARLIEST, position, 0)
+
+    async def load_all(self) -> None:
+        """Extend the loaded segments to all."""
+        if self._is_partial:
+            await self._load(EARLIEST, None, 0)
+
+    async def load_txid(self, txid: int) -> None:
+        """Make sure that the loaded segments include the first one that reaches this transaction id."""
+        if self._is_partial:
+            await self.load_near(find_txid(await self.history.at_txid(txid), txid))
+
+    async def _load(self, since: DLSN, near: DLSN | None, ahead: int) -> None:
         try:
-            live, copies = await self._list()
+            live, copies = await self._list(near, ahead)
         except StreamNotFoundError:
             self.history = await self._reopen()
-            live, copies = await self._list()
-        segments = archive.with_copies(live, copies)
+            live, copies = await self._list(near, ahead)
+        segments = with_copies(live, copies)
         files = {copy.segment.ledger_id: copy for copy in copies.values()}
         ledgers = {} if self._read_from == "archive" else {segment.ledger_id: segment for segment in live}
 
@@ -474,13 +491,31 @@ class RangePlanner:
 
         self.layout = Layout(_without_absorbed(await gather_bounded(extent, segments, CONCURRENT_LEDGERS)))
 
-    async def _list(self) -> tuple[Sequence[SegmentMetadata], Mapping[int, Offloaded]]:
-        live, catalog = (await self.history.store.load()).segments, self.history.catalog
+    async def _list(self, near: DLSN | None, ahead: int) -> tuple[Sequence[SegmentMetadata], Mapping[int, Offloaded]]:
+        store, catalog = self.history.store, self.history.catalog
         assert catalog is not None
-        copies = {} if self._read_from == "ledger" else await catalog.offloads.load()
+        live = (await store.load()).segments if near is None else await store.listed(Focus(near.segment, ahead=ahead))
+        numbers = None if near is None else await self._window(live, near, ahead)
+        if numbers is not None:
+            live = [each for each in live if each.number in numbers]
+        elif isinstance(live, Window):
+            live = (await store.load()).segments
+        copies = {} if self._read_from == "ledger" else await catalog.offloads.load(numbers)
         with suppress(StreamMetadataError):  # being renamed: its segments stay valid until it is gone
             await catalog.check_identity()
+        self._is_partial = numbers is not None
         return live, copies
+
+    async def _window(self, live: Sequence[SegmentMetadata], position: DLSN, ahead: int) -> range | None:
+        """Return the segment numbers that suffice to plan a read from `position`, or None if all are needed."""
+        follows_many = bool(live) and live[0].number > windows.SHORT and self._read_from != "ledger"
+        if not (follows_many or isinstance(live, Window)):
+            return None
+        with suppress(StreamMetadataError):
+            found = await self.history.sufficient(live, verifiable(position), ahead)
+            if isinstance(found, Window) and (found is live or self._read_from != "ledger"):
+                return range(0 if found.at_start else found[0].number, found[-1].last_number + 1)
+        return None
 
     async def _in_ledger(self, segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> Extent:
         known = self.layout.at(segment.number)
@@ -502,6 +537,8 @@ class RangePlanner:
         except TruncatedError as error:
             self._on_loss(str(error))
             start = DLSN.parse(error.first_available)
+        if self._is_partial and None in (self.layout.at(start.segment - 1), self.layout.at(start.segment)):
+            await self.load_near(DLSN(*start))
         return self.layout.position(*start)
 
     def file_to_search(self, txid: int) -> Offloaded | None:
@@ -518,6 +555,8 @@ class RangePlanner:
 
     async def resume(self, start: DLSN) -> DLSN:
         """Return where to continue from a checkpointed position, and report any lost records to `on_loss`."""
+        if self._is_partial and self.layout.resume(start)[1] is not None:  # where to continue depends on all segments
+            await self._load(start, None, 0)
         layout, anchored = self.layout, self.layout.anchored(start)
         position, why = layout.resume(start)
         if position > start and not layout.is_stale(start):

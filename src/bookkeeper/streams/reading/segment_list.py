@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from ..dlsn import DLSN
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
@@ -90,6 +91,17 @@ def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> S
     if before is not None and not before.completed:
         return segment
     return replace(segment, start_sequence_id=start_sequence_id(segments, segment.number))
+
+
+def with_offsets(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+    """Return the segments whose first offset follows from the metadata. Those of old Java writers have none."""
+    known = (numbered(segments, segment) for segment in segments)
+    return [segment for segment in known if segment.sequence_id >= 0]
+
+
+def has_gap(segments: Sequence[SegmentMetadata]) -> bool:
+    """Return whether a list omits segments between its first and its last."""
+    return any(after.number > before.last_number + 1 for before, after in pairwise(segments))
 
 
 def lacks_number(segment: SegmentMetadata) -> bool:

@@ -28,6 +28,7 @@ from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata
 from ..names.lock import LogLock
 from ..names.paths import LogPaths
+from ..names.windows import omits_newer
 from ..tags import check_position, issued
 from .starts import EARLIEST, checked_position
 
@@ -53,8 +54,12 @@ class Subscriptions:
     async def list(self) -> dict[str, DLSN | None]:
         """Return the stored position of every subscriber."""
         found = await self._all_stored()
-        segments = await self._segments(None) if any(found.values()) else ()
-        return {name: None if position is None else issued(segments, position) for name, position in found.items()}
+        segments: Sequence[SegmentMetadata] | None = None
+        for position, name in sorted((position, name) for name, position in found.items() if position is not None):
+            if segments is None or (omits_newer(segments) and position.segment > segments[-1].last_number):
+                segments = await self._segments(position)
+            found[name] = issued(segments, position)
+        return found
 
     async def _all_stored(self) -> dict[str, DLSN | None]:
         listing = await self._tree.children(self._paths.subscribers, fresh=True)

@@ -13,8 +13,9 @@ overwrite, the stream's truncation point hides the earlier files. Java ignores n
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from ...errors import (
     NoSuchRecord,
@@ -27,7 +28,9 @@ from ...errors import (
 from ...metadata.tree import Check, Create, Delete, RecordTree
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
+from ..names import windows
 from ..names.paths import LogPaths
+from ..names.windows import MARGIN, Focus, Window, omits_newer
 from .choice import marks
 from .mark import read_mark
 
@@ -63,7 +66,7 @@ class OffloadIndex:
         self._tree = tree
         self._paths = paths
         self._directory = ""
-        self._known: dict[str, Offloaded] = {}
+        self._known: dict[int, Offloaded] = {}
 
     async def life(self) -> int:
         """Return the stream's unique id, which changes if it is deleted and recreated. Raises `StreamNotFoundError`."""
@@ -72,22 +75,86 @@ class OffloadIndex:
             raise StreamNotFoundError(f"there is no stream {self._paths.name} in {self._paths.namespace}")
         return root.stamp
 
-    async def load(self) -> Mapping[int, Offloaded]:
+    async def load(self, within: range | None = None) -> Mapping[int, Offloaded]:
         """Return the offloaded segments that are not fully truncated, by ascending segment number.
+
+        - `within`: return only those with these numbers.
 
         Raises `StreamNotFoundError`, `StreamMetadataError`.
         """
+        numbers = await self._numbers()
+        return await self._read(numbers if within is None else [each for each in numbers if each in within])
+
+    async def _numbers(self) -> Sequence[int]:
+        """List the segment numbers in the index, in ascending order."""
         directory = self._paths.offload(await self.life())
         if directory != self._directory:
             self._directory, self._known = directory, {}
         listing = await self._tree.children(directory, fresh=True)
-        names = sorted(listing.names) if listing is not None else []
-        new = [name for name in names if name not in self._known]
-        nodes = await self._tree.get_many([f"{directory}/{name}" for name in new])
-        for name, node in zip(new, nodes, strict=True):
+        try:
+            return [] if listing is None else sorted(map(int, listing.names))
+        except ValueError as error:
+            raise StreamMetadataError(f"malformed offload record in {directory}: {error}") from None
+
+    async def _span(self, numbers: Sequence[int]) -> range:
+        """Return the numbers of the retained copies if they are many and consecutive, else an empty range."""
+        if len(numbers) <= windows.SHORT or numbers[-1] - numbers[0] >= len(numbers):
+            return range(0)
+        mark = await read_mark(self._tree, self._paths)
+        first = numbers[0] if mark is None else max(numbers[0], mark.superseded, mark.discarded.segment)
+        return range(first, numbers[-1] + 1)
+
+    async def _read(self, numbers: Sequence[int]) -> Mapping[int, Offloaded]:
+        """Return the retained copies among these, which `_numbers` has listed."""
+        known = self._known
+        paths = {number: f"{self._directory}/{number:018d}" for number in numbers if number not in known}
+        for (number, path), node in zip(paths.items(), await self._tree.get_many([*paths.values()]), strict=True):
             if node is not None:
-                self._known[name] = _parse(node.data, f"{directory}/{name}")
-        return await self._retained([self._known[name] for name in names if name in self._known])
+                known[number] = _parse(node.data, path)
+        return await self._retained([known[number] for number in numbers if number in known])
+
+    async def _newest(self, count: int) -> tuple[list[Offloaded], int]:
+        """Return at least the newest `count` retained copies, and the number of all."""
+        numbers = await self._numbers()
+        span = await self._span(numbers)
+        oldest = await self._read(span[:1])  # it may be truncated whole
+        copies = [*(await self._read(span[max(len(span) - count, 0) :] if span else numbers)).values()]
+        return copies, len(span) - 1 + len(oldest) if span else len(copies)
+
+    async def _around(self, live: Sequence[SegmentMetadata], focus: Focus) -> Sequence[SegmentMetadata]:
+        """Join the start of a stream's segment list with its copies. If these are many, return only a window around
+        `focus`. The result is `live` itself if there is no copy, and otherwise a `Window` unless it has all copies."""
+        numbers = await self._numbers()
+        span = await self._span(numbers)
+        if live[0].number - 1 in span and (window := await self._window(live, span, focus)) is not None:
+            return window
+        return with_copies(live, await self._read(numbers))
+
+    async def _window(
+        self, live: Sequence[SegmentMetadata], span: range, focus: Focus
+    ) -> Window[SegmentMetadata] | None:
+        oldest, newest = live[0].number, live[-1].last_number
+        number = min(focus.number, newest)
+        if focus.is_before is not None and not focus.is_before(live[0]):
+            number = await self._bisect(range(span.start, oldest), focus.is_before)
+        number = max(number, span.start)
+        first, last = max(min(number - MARGIN - focus.behind, oldest), span.start), number + MARGIN + focus.ahead
+        last = newest if last >= oldest else last
+        copies = await self._read(range(first, min(last + 1, span.stop)))
+        found = with_copies(live if last == newest else (), copies)
+        consecutive = all(before.last_number + 1 == after.number for before, after in pairwise(found))
+        if not (found and consecutive and found[-1].last_number == last and found[0].number <= first + 1):
+            return None
+        at_end, total = last == newest and not omits_newer(live), newest + 1 - span.start
+        return Window(found, at_start=first == span.start, at_end=at_end, total=total)
+
+    async def _bisect(self, numbers: range, is_before: Callable[[SegmentMetadata], bool]) -> int:
+        low, high = numbers.start, numbers.stop
+        while low < high:
+            middle = (low + high) // 2
+            copy = (await self._read([middle])).get(middle)  # None if it is truncated, like all before it
+            low, high = (middle + 1, high) if copy is None or is_before(copy.segment) else (low, middle)
+        return low
 
     async def get(self, number: int) -> Offloaded | None:
         """Return the location and summary of a segment's offloaded file, or None if it has none or is truncated
@@ -141,6 +208,26 @@ class OffloadIndex:
             await self._tree.delete(directory)
         except NoSuchRecord:
             return  # another client deletes the stream
+
+
+def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:
+    """Return the segments that a reader can read from a ledger or a file, in order.
+
+    The metadata of an offloaded copy replaces the live segment's, whose truncation status describes only the ledger.
+    Load `copies` after `live`: a segment is indexed before it is deleted, so it is then in at least one of the two.
+    """
+    if not copies:
+        return live
+    ledgers = {segment.number: segment.stored_ledger_id for segment in live}
+    merged = [segment for segment in live if segment.merged is not None]  # only by a race with the first offload
+    copied = {
+        number: copy.segment
+        for number, copy in copies.items()
+        if ledgers.get(number, copy.segment.ledger_id) == copy.segment.ledger_id
+        and not any(each.number < number <= each.last_number for each in merged)
+    }
+    others = (segment for segment in live if segment.number not in copied)
+    return sorted([*copied.values(), *others], key=lambda segment: segment.order)
 
 
 def compacted_error(name: str) -> Unsupported:

@@ -29,6 +29,7 @@ from ..ledgers import LedgerCheck, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import CODEC, SegmentList
+from ..names.windows import ALL, Focus, omits_newer
 from ..tags import issued, tagged_in
 from .ages import with_safe_times, with_sighting
 from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
@@ -110,7 +111,8 @@ class Truncation:
         """
 
         async def change(mark: Mark) -> Mark:
-            return mark.advanced(attainable(await self._list.refresh(), before), discard=discard)
+            near = await self._list.refresh(focus=Focus(before.segment))
+            return mark.advanced(attainable(near, before), discard=discard)
 
         await self._update_mark(change)
         return await self.finish()
@@ -123,7 +125,7 @@ class Truncation:
         ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
 
         async def change(mark: Mark) -> Mark:
-            live = await self._list.refresh()
+            live = await self._list.refresh(focus=Focus(last, behind=ALL))
             if any(each.number <= last and (each.merged or each.ledger_id not in ledgers) for each in live):
                 raise StreamConflictError(f"stream {self._paths.name} changed during the offload; run it again")
             return mark.advanced(attainable(live, DLSN(last + 1, 0, 0)))
@@ -158,11 +160,18 @@ class Truncation:
             elif new != old:
                 yield Create(self._paths.segment(name), encode_segment(new[0]))
 
+    async def _oldest(self, mark: Mark) -> dict[str, list[SegmentMetadata]]:
+        """Return the segments by node name: at least those that are or must be truncated, and their successor."""
+        named = await self._list.named(Focus(mark.before.segment, behind=ALL))
+        if named and next(reversed(named.values()))[-1].truncation is TRUNCATED:  # Java truncates without the mark
+            return await self._list.named()
+        return named
+
     async def finish(self) -> DLSN:
         """Flag the segments before the stored truncation position as truncated; return where the stream now starts."""
         for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
-            named = await self._list.named()
+            named = await self._oldest(mark)
             changes = list(self._marked_records(named, mark.before))
             try:
                 await self._replace(mark, changes)
@@ -193,8 +202,7 @@ class Truncation:
         gone: list[SegmentMetadata] = []
         oldest, attempts = None, 0
         while attempts < MAX_ATTEMPTS:
-            await self._mark()
-            named = await self._list.named()
+            named = await self._oldest(await self._mark())
             candidates = deletable(list(chain.from_iterable(named.values())))
             planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
             if not planned:
@@ -210,7 +218,7 @@ class Truncation:
 
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
-        for segment in await self._list.refresh():
+        for segment in await self._list.refresh(focus=Focus(newest.number)):
             if segment.holds(newest) and segment.truncation is TRUNCATED:
                 await self._mark()
                 await self._delete_ledger(segment)
@@ -232,7 +240,7 @@ class Truncation:
             removal: list[Operation] = [Check(mark.path), Delete(self._paths.segment(name))]
             if kept:
                 mark = await self._mark()
-                if (await self._list.named()).get(name) != segments:
+                if (await self._list.named(Focus(kept[0].number))).get(name) != segments:
                     raise RecordChanged("the page was compacted or truncated meanwhile", self._paths.segment(name))
                 removal += [mark.unchanged, create_page(self._paths, marked(kept, mark.before))]
             await self._tree.commit(removal)
@@ -267,7 +275,7 @@ class Truncation:
         if policy.mode is RetentionMode.NONE:
             return Retained(mark.before)
         unread = await self.unread() if policy.protect_subscriptions else None
-        segments: Sequence[SegmentMetadata] = await self._list.refresh()
+        segments = await self._decisive(policy, now_ms, unread, mark.before)
         if policy.max_age is not None and latest_ms is not None:
             segments = await self._dated(segments, policy.max_age, latest_ms())
         gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
@@ -283,6 +291,31 @@ class Truncation:
                 "stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].last_number
             )
         return Retained(begins, deleted)
+
+    async def _decisive(
+        self, policy: RetentionPolicy, now_ms: int, unread: DLSN | None, before: DLSN
+    ) -> Sequence[SegmentMetadata]:
+        """Return the segments from which to choose the expired ones. Unless the policy counts all bytes or segments,
+        the oldest up to one that stays are enough, together with the newest."""
+
+        def stays(segment: SegmentMetadata) -> bool:
+            if policy.mode is RetentionMode.EXPLICIT and segment.truncation is not TRUNCATED:
+                return segment.number > before.segment
+            young = policy.max_age is not None and segment.completed_ms >= now_ms - policy.max_age * 1000
+            return young or (unread is not None and segment.last_number >= unread.segment)
+
+        ahead = 0
+        while policy.max_bytes is None and not policy.min_segments:
+            oldest = await self._list.refresh(focus=Focus(0, ahead=ahead))
+            if not omits_newer(oldest):
+                return oldest
+            if policy.max_age is not None and not all(each.time_confirmed for each in oldest):
+                break  # any later segment may bound their ages
+            if any(map(stays, oldest)):
+                newest = await self._list.refresh(focus=Focus(relist=False))
+                return [*oldest, *(each for each in newest if each.number > oldest[-1].last_number)]
+            ahead = 4 * ahead + 4
+        return await self._list.refresh()
 
     async def _sizes(self, segments: Sequence[SegmentMetadata], policy: RetentionPolicy) -> dict[int, int]:
         """Return the sizes of the completed segments by ledger id, if the policy limits the size."""

@@ -12,7 +12,7 @@ from ...metadata.walking import gather_bounded
 from ..formats.segment import SegmentMetadata, Truncation
 from ..namespace import Namespace
 from ..reading.history import History
-from ..reading.segment_list import numbered
+from ..reading.segment_list import has_gap, with_offsets
 from ..stream import Stream
 from .catalog import CONCURRENT_STREAMS, Topics
 from .groups import CommittedOffset, StoredGroup, StoredMember, TopicPartition
@@ -48,12 +48,6 @@ class Lag(NamedTuple):
         return max(self.start - self.committed, 0)
 
 
-def with_offsets(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-    """Return the segments whose first offset follows from the metadata. Those of old Java writers have none."""
-    known = (numbered(segments, segment) for segment in segments)
-    return [segment for segment in known if segment.sequence_id >= 0]
-
-
 async def start_offset(history: History, segments: Sequence[SegmentMetadata]) -> int:
     """Return a partition's log start offset, given its segments with known offsets. Reads at most one entry."""
     for segment in segments:
@@ -75,10 +69,18 @@ def epoch_of(ledger_id: int) -> int:
     return min(ledger_id >> BLOCK_BITS, MAX_EPOCH)
 
 
-def end_of_epoch(segments: Sequence[SegmentMetadata], epoch: int, current: int) -> int | None:
-    """Return the offset of the first record of a later leader epoch, or None if there is none."""
-    later = (segment for segment in segments if epoch < min(epoch_of(segment.ledger_id), current))
-    return next((segment.sequence_id for segment in later), None)
+async def end_of_epoch(history: History, segments: Sequence[SegmentMetadata], epoch: int, current: int) -> int | None:
+    """Return the offset of the first record of a later leader epoch, or None if there is none. `segments` are those
+    with offsets, and may have a gap."""
+
+    def search(segments: Sequence[SegmentMetadata]) -> int | None:
+        later = (segment for segment in segments if epoch < min(epoch_of(segment.ledger_id), current))
+        return next((segment.sequence_id for segment in later), None)
+
+    if (found := search(segments)) is None or not has_gap([each for each in segments if each.sequence_id <= found]):
+        return found
+    earlier = search(with_offsets(await history.segments()))
+    return found if earlier is None else min(found, earlier)
 
 
 async def resume_offset(namespace: Namespace, stream: str, committed: CommittedOffset, epoch: int) -> int:
@@ -87,15 +89,15 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
     if committed.leader_epoch >= epoch:
         return committed.offset
     history = (await Stream.load(namespace.context, stream)).history
-    segments = await history.with_sequence_ids(await history.segments())
-    end = end_of_epoch(segments, committed.leader_epoch, epoch)
+    segments = await history.with_sequence_ids(await history.ends())
+    end = await end_of_epoch(history, segments, committed.leader_epoch, epoch)
     return min(committed.offset, await end_offset(history, segments) if end is None else end)
 
 
 async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
     """Return the start and end offset of a partition's stream. Raises `StreamNotFoundError` and read errors."""
     history = (await Stream.load(namespace.context, stream)).history
-    segments = await history.with_sequence_ids(await history.segments())
+    segments = await history.with_sequence_ids(await history.ends())
     return Offsets(await start_offset(history, segments), await end_offset(history, segments))
 
 
@@ -121,12 +123,12 @@ async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) ->
     async def read(key: TopicPartition) -> dict[str, Lag]:
         try:
             history = (await Stream.load(namespace.context, topics[key[0]].stream(key[1]))).history
-            segments = await history.with_sequence_ids(await history.segments())
+            segments = await history.with_sequence_ids(await history.ends())
         except StreamNotFoundError:
             return {}  # deleted, and the topic list does not say so yet
         start, end, lags = await start_offset(history, segments), await end_offset(history, segments), {}
         for group_id, committed in commits[key].items():
-            reused = end_of_epoch(segments, committed.leader_epoch, MAX_EPOCH)
+            reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
             lags[group_id] = Lag(committed.offset if reused is None else min(committed.offset, reused), start, end)
         return lags
 
