@@ -7,7 +7,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 
 from .cluster import BROKER
-from .history import PARTITIONS, SINKS, STREAMS
+from .history import DAY_MS, IN_LEDGERS, PARTITIONS, SINKS, STREAMS
 from .rows import CLUSTER, Grows, Row
 
 ACLS = {"authorizer.class.name": "StandardAuthorizer", "super.users": "User:ANONYMOUS"}
@@ -34,18 +34,20 @@ async def opened(cluster, stream):
     return await end_offset(cluster, stream) if stream else None
 
 
-async def request(cluster, name, body, refusal=None):
-    response = await cluster.kafka.call(BROKER, name, **body)
+async def request(cluster, name, body, refusal=None, version=None):
+    response = await cluster.kafka.call(BROKER, name, version, **body)
     codes = {int(code) for code in re.findall(r"'error_code': (-?\d+)", str(response))}
     assert codes - {0} == ({refusal} if refusal else set()), response
     return response
 
 
-def api(name, body=None, case="", *, refusal=None, **options):
+def api(name, body=None, case="", *, refusal=None, version=None, **options):
     """Return the row of an API. `body` is the request, or a function of the topic and the result of `prepare`."""
 
     def run(cluster, stream, prepared):
-        return request(cluster, name, body(topic_of(stream), prepared) if callable(body) else body or {}, refusal)
+        return request(
+            cluster, name, body(topic_of(stream), prepared) if callable(body) else body or {}, refusal, version
+        )
 
     return Row(f"Kafka.{name}", run, case, **{"prepare": opened, "streams": STREAMS} | options)
 
@@ -87,6 +89,17 @@ async def newest_time(cluster, stream):
     return (await cluster.ns.last(stream)).txid
 
 
+async def limited(cluster, stream):
+    await opened(cluster, stream)
+    change = {"name": "retention.ms", "value": str(3650 * DAY_MS)}
+    resource = {"resource_type": 2, "resource_name": topic_of(stream), "configs": [change]}
+    await request(cluster, "IncrementalAlterConfigs", {"resources": [resource]})
+
+
+def idle(*_):
+    return asyncio.sleep(590)
+
+
 def configs(topic, _):
     change = {"name": "segment.ms", "value": "86400000"}
     keep = [{"name": "cleanup.policy", "value": "compact"}] * (topic == "table")
@@ -110,21 +123,27 @@ ANY_ACL = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, 
 ANY_ACL |= dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
 USER = {"name": "a", "mechanism": 1, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(32)}
 
+FINDS_PRODUCERS = Grows("the first write of a broker looks for producer state in every segment", only=SINKS)
+SIZES = Grows("it adds up the size of every ledger, until the partition is closed", 2, IN_LEDGERS)
+
 BROKER_ROWS = [
     Row("Broker.start", lambda cluster, *_: started(cluster), streams=CLUSTER),
-    Row("Broker.start", lambda *_: asyncio.sleep(590), "ten idle minutes", prepare=opened, streams=CLUSTER),
-    api("Produce", produce),
-    api("Produce", produce, "after a takeover", prepare=started),
+    Row("Broker.start", idle, "ten idle minutes", prepare=opened, streams=CLUSTER),
+    Row("Broker.start", idle, "with a retention limit", prepare=limited, streams=("plain/0", "archive/0")),
+    api("Produce", produce, grows=FINDS_PRODUCERS),
+    api("Produce", produce, "after a takeover", prepare=started, grows=FINDS_PRODUCERS),
     api("Fetch", lambda topic, end: fetch(topic, end - 1), "the newest"),
     api("Fetch", lambda topic, _: fetch(topic, 5), "old records"),
+    api("Fetch", lambda topic, end: fetch(topic, end // 2), "the middle"),
     api("ListOffsets", lambda topic, _: partition(topic, timestamp=-1), "after a takeover", prepare=started),
     api("ListOffsets", lambda topic, _: partition(topic, timestamp=-1), "latest"),
     api("ListOffsets", lambda topic, _: partition(topic, timestamp=-2), "earliest"),
     api("ListOffsets", lambda topic, time_ms: partition(topic, timestamp=time_ms), "by time", prepare=newest_time),
+    api("ListOffsets", lambda topic, _: partition(topic, timestamp=-3), "highest time", version=7, streams=PARTITIONS),
     api("OffsetForLeaderEpoch", lambda topic, _: partition(topic, leader_epoch=0)),
-    api("DescribeLogDirs", log_dirs, "first"),
+    api("DescribeLogDirs", log_dirs, "first", grows=SIZES),
     api("DescribeLogDirs", log_dirs, "repeated", prepare=sized),
-    api("DescribeLogDirs", log_dirs, "repeated when idle", prepare=sized_then_idle),
+    api("DescribeLogDirs", log_dirs, "repeated when idle", prepare=sized_then_idle, grows=SIZES),
     api("DeleteRecords", lambda topic, _: partition(topic, offset=15), streams=("plain/0", "archive/0", *SINKS)),
     api("DeleteTopics", lambda topic, _: {"topic_names": [topic]}, grows=Grows("it deletes every ledger", 10)),
     api("CreatePartitions", lambda topic, _: {"topics": [{"name": topic, "count": 2}]}, streams=PARTITIONS),

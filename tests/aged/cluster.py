@@ -242,16 +242,23 @@ class Cluster:
 
     @contextmanager
     def counting(self):
-        """Yield a counter of the `requests` to the store and the bookies, their `bytes`, and the `names` listed."""
+        """Yield a counter of the `requests` to the store and the bookies, the `bytes` of the store's records, the
+        `entry_bytes` that bookies send, and the `names` in listings."""
 
         def bookie_cost():
             requests = sum(len(bookie.requests) for bookie in self.bookies)
-            return Counter(requests=requests, bytes=sum(bookie.bytes_sent for bookie in self.bookies))
+            return Counter(requests=requests, entry_bytes=sum(bookie.bytes_sent for bookie in self.bookies))
 
         before, self.store.cost = bookie_cost(), Counter()
         yield self.store.cost
         self.store.cost += bookie_cost() - before
         self.store.cost = None
+
+    def collect_garbage(self):
+        """Free the memory of a long run: the bookies' logs of requests, and cycles, which virtual time keeps."""
+        for bookie in self.bookies:
+            bookie.requests.clear()
+        gc.collect(0)
 
     def save(self, later_ms=0):
         """Return the state, as it is after `later_ms` without any process."""

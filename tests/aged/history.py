@@ -38,6 +38,7 @@ TOPICS = ("plain", "table", "archive")
 PARTITIONS = tuple(f"{topic}/0" for topic in TOPICS)
 SINKS = ("unmerged", "spark")
 STREAMS = PARTITIONS + SINKS
+IN_LEDGERS = tuple(name for name in STREAMS if name != "archive/0")
 
 
 @dataclass(frozen=True)

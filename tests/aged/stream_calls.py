@@ -18,18 +18,20 @@ from bookkeeper.streams.stream import Stream
 from tests.support.fake_bookie import SILENT
 
 from .cluster import SPARK_URI
-from .history import SINKS, STREAMS, publish_batch
+from .history import IN_LEDGERS, PARTITIONS, SINKS, STREAMS, publish_batch
 from .rows import CLUSTER, Grows, Row
 
-IN_LEDGERS = ("plain/0", "table/0", "unmerged", "spark")
 RECORD = encode_keyed(b"value", b"key")
 DECADE = RetentionPolicy(RetentionMode.AUTO, max_age=3650 * 86_400)
 
 LISTS = Grows("its result lists every segment")
-VERIFIES = Grows("it reads every ledger", 6, IN_LEDGERS)
+VERIFIES = Grows("it reads every ledger", 6, reads_records=True)
 DELETES = Grows("it deletes every segment with its ledger", 8)
 RENAMES = Grows("each segment's record has the stream's name in its path", 5)
-MAINTAINS = Grows("it compares every segment with the policies", 3)
+SCANS = Grows(
+    "timestamps of keyed records are unordered, so it reads all earlier records", 9, PARTITIONS, reads_records=True
+)
+BACKLOG = Grows("it lists the unread segments, to share the limit and report the lag")
 
 
 class Ends(NamedTuple):
@@ -133,6 +135,15 @@ async def load_segments(ns, name, _):
     await (await ns.segment_store(name)).load()
 
 
+async def unsubscribed(cluster, name):
+    await cluster.ns.subscriptions(name).delete("old")
+    return (cluster.runtime.wall_ms() - (await cluster.ns.first(name)).txid) / 1000
+
+
+async def expire_oldest(ns, name, age):
+    assert (await ns.purge(name, RetentionPolicy(RetentionMode.AUTO, max_age=age - 5 * 3600))).deleted
+
+
 async def oldest_segment(cluster, name):
     return (await cluster.ns.info(name)).segments[:1]
 
@@ -168,7 +179,7 @@ NAMESPACE_ROWS = [
     by_name("lag", "old", case="far behind", streams=SINKS),
     call("subscriptions", use_subscriptions),
     call("position_for", lambda ns, name, at: ns.position_for(name, txid=at.last.txid), "txid"),
-    call("position_for", lambda ns, name, at: ns.position_for(name, time=at.time), "time"),
+    call("position_for", lambda ns, name, at: ns.position_for(name, time=at.time), "time", grows=SCANS),
     call("open_reader", lambda ns, name, _: read_one(ns, name), "earliest"),
     call("open_reader", lambda ns, name, at: read_one(ns, name, at.first.position), "an old position"),
     call("open_reader", lambda ns, name, at: read_one(ns, name, at.last.position), "a recent position"),
@@ -185,6 +196,8 @@ NAMESPACE_ROWS = [
     ),
     by_name("purge", case="no policy"),
     by_name("purge", DECADE, case="nothing expires"),
+    call("purge", expire_oldest, "a few expire", prepare=unsubscribed, streams=("plain/0", "unmerged")),
+    call("enable_merging", lambda ns, *_: ns.enable_merging(), streams=CLUSTER),
     by_name("compact", case="nothing changed"),
     call("maintain", lambda ns, *_: ns.maintain(), streams=CLUSTER),
     call("run_maintenance", lambda ns, *_: for_seconds(90, ns.run_maintenance()), streams=CLUSTER),
@@ -240,6 +253,14 @@ async def batch_read(cluster, name, **options):
     assert await planner(cluster.ns, name, streaming=False, **options).batch_partitions()
 
 
+def from_txid(cluster, name, at):
+    return planner(cluster.ns, name, startingTxid=str(at.last.txid)).initial_offset()
+
+
+def until_15(cluster, name, _):
+    return batch_read(cluster, name, endingOffsets=json.dumps({name: 15}))
+
+
 def from_last(cluster, name, at):
     return batch_read(cluster, name, startingOffsets=json.dumps({name: at.last.sequence_id}))
 
@@ -250,13 +271,15 @@ SPARK_ROWS = [
     plan("initial_offset", lambda cluster, name, _: planner(cluster.ns, name, **NEW).initial_offset(), "latest"),
     plan("initial_offset", lambda c, name, _: planner(c.ns, name, **CATCHING_UP).initial_offset(), "earliest"),
     plan("positions", lambda c, name, _: (p := planner(c.ns, name, **NEW)).positions(p._options.starting)),
+    plan("initial_offset", from_txid, "txid", prepare=ends),
     plan("fix_target", lambda cluster, name, _: planner(cluster.ns, name).fix_target()),
     plan("available_offset", lambda cluster, name, _: planner(cluster.ns, name).available_offset()),
     plan("latest_offset", lambda _, __, of: of.driver.latest_offset(of.start, limited=True), prepare=query(**NEW)),
     plan("partitions", lambda _, __, of: micro_batch(of), "running", prepare=query(**NEW)),
     plan("partitions", lambda _, __, of: micro_batch(of), "restarted", prepare=query(restarted=True, **NEW)),
-    plan("partitions", lambda _, __, of: micro_batch(of), "catching up", prepare=query(**CATCHING_UP)),
+    plan("partitions", lambda _, __, of: micro_batch(of), "catching up", prepare=query(**CATCHING_UP), grows=BACKLOG),
     plan("commit", lambda _, __, of: of.driver.commit(of.start), prepare=query(sourceId="query", **NEW)),
+    plan("batch_partitions", until_15, "the oldest"),
     plan("batch_partitions", from_last, "the newest", prepare=ends, streams=STREAMS),
     plan("batch_partitions", lambda c, name, _: batch_read(c, name), "all", grows=Grows("it plans to read it all", 2)),
 ]

@@ -1,18 +1,86 @@
 """Every operation makes about the same requests on an old cluster as on a young one, unless its row says why not."""
 
+import gc
 import inspect
+import math
+from collections import Counter
+from functools import cache
+
+import pytest
 
 from bookkeeper import Namespace
 from bookkeeper.broker.messages import VERSIONS
 from bookkeeper.cli.reference import all_commands
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
+from tests.support.scale import scaled
 
 from .broker_apis import BROKER_ROWS
-from .cluster import Cluster, State
+from .cluster import Cluster, State, frozen_heap
+from .history import STREAMS, YEAR, Age, build
+from .rows import measure
 from .stream_calls import NAMESPACE_ROWS, SPARK_ROWS
 from .tools import COMMAND_ROWS, CONSOLE_ROWS, NOT_RUN, views
 
 ROWS = [*BROKER_ROWS, *NAMESPACE_ROWS, *SPARK_ROWS, *COMMAND_ROWS, *CONSOLE_ROWS]
+
+YOUNG = Age(4, 48)
+"""Just old enough for its segment lists to be read in windows, which costs a few more requests than a short list."""
+OLDER = Age(10, 6500)
+
+SLACK = {"requests": 6, "bytes": 1000}
+PER_DOUBLING = {"requests": 8, "bytes": 2500}
+"""Searches bisect the segment list."""
+READ_AHEAD_BYTES = 1 << 20
+"""Merged segments have larger entries, which readers prefetch."""
+SEGMENT_BYTES = 1000
+"""The most metadata that an operation may read per declared request."""
+
+
+@pytest.fixture(scope="module")
+def state_at(tmp_path_factory):
+    @cache
+    def built(age):
+        state = build(age, tmp_path_factory.mktemp("archive"))
+        gc.freeze()
+        with Cluster(state) as cluster:
+            infos = {name: cluster.run(cluster.ns.info(name)) for name in STREAMS}
+        counts = {name: len(info.segments) + len(info.offloaded) for name, info in infos.items()}
+        return state, counts | {"": sum(counts.values())}
+
+    with frozen_heap():
+        yield built
+
+
+def check(row, stream, state_at, age):
+    (young, _), (old, segments) = state_at(YOUNG), state_at(age)
+    before, after = measure(row, stream, young), measure(row, stream, old)
+    doublings = math.log2(age.days / YOUNG.days)
+    limits = Counter({kind: before[kind] + SLACK[kind] + PER_DOUBLING[kind] * doublings for kind in SLACK})
+    limits["entry_bytes"] = before["entry_bytes"] + READ_AHEAD_BYTES
+    if grows := row.growth_on(stream):
+        requests = grows.per_segment * segments[stream]
+        limits.update(requests=requests, bytes=requests * SEGMENT_BYTES, entry_bytes=grows.reads_records and math.inf)
+    exceeded = {kind: (before[kind], after[kind]) for kind in limits if after[kind] > limits[kind]}
+    assert not exceeded, "the cost grows with history; read a window of the segment list, or declare `Grows`"
+
+
+def cases(streams_of):
+    return [
+        pytest.param(row, stream, id=" ".join(filter(None, (row.operation, row.case, stream))))
+        for row in ROWS
+        for stream in streams_of(row)
+    ]
+
+
+@pytest.mark.parametrize(("row", "stream"), cases(lambda row: row.streams[:1]))
+def test_cost_after_days(row, stream, state_at):
+    check(row, stream, state_at, OLDER)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("row", "stream"), cases(lambda row: row.streams))
+def test_cost_after_a_year(row, stream, state_at):
+    check(row, stream, state_at, scaled(OLDER, YEAR))
 
 
 def test_every_operation_has_a_row():

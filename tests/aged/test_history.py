@@ -12,6 +12,8 @@ from . import direct
 from .cluster import Cluster, State
 from .history import BATCH_MS, DAY_MS, create_streams, publish_batch, topic_batch
 
+pytestmark = pytest.mark.long
+
 SEGMENTS = 2
 
 

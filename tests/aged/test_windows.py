@@ -97,7 +97,7 @@ async def plans(cluster, name, records):
 
 async def requests(cluster, name, records):
     async def call(api, body):
-        return await cluster.kafka.call(BROKER, api, **body)
+        return await cluster.kafka.call(BROKER, api, 7 if api == "ListOffsets" else None, **body)
 
     async def fetch(offset, size):
         response = await call("Fetch", partition(topic, fetch_offset=offset, partition_max_bytes=size))
@@ -151,7 +151,9 @@ CASES += [("unmerged", "open"), ("plain/0", "truncated"), ("unmerged", "deleted"
 
 
 @pytest.mark.parametrize("probes", [calls, plans, requests, pages, purges])
-@pytest.mark.parametrize(("name", "shape"), CASES)
+@pytest.mark.parametrize(
+    ("name", "shape"), [CASES[-1], *(pytest.param(*case, marks=pytest.mark.long) for case in CASES[:-1])]
+)
 def test_results_equal_those_of_the_whole_list(state, monkeypatch, name, shape, probes):
     found = []
     for short in (4, 10**9):

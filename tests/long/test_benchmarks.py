@@ -14,6 +14,7 @@ from .process import ROOT, run
 
 STANDALONE = {
     "compaction": "--scale 0.002",
+    "aged": "--days 1 --pairs 1 --batches 200",
     "append_cpu": f"{shlex.quote(str(ROOT))} --pairs 1 --seconds 0.3 --only '100 B, 100'",
     "audit": "--ledgers 200",
     "bookie_add": "--batch 100 --batches 5",
