@@ -54,7 +54,7 @@ P = TypeVar("P")
 class _Cursor:
     """The position, remaining size limit and collected batches of one partition in a Fetch request."""
 
-    __slots__ = ("batches", "capacity", "error", "index", "offset", "partition", "read")
+    __slots__ = ("batches", "capacity", "error", "gap", "index", "offset", "partition", "read")
 
     def __init__(self, wanted: wire.FetchPartition) -> None:
         self.index: int = wanted["partition"]
@@ -65,11 +65,15 @@ class _Cursor:
         self.error: KafkaError | None = None
         self.read: tuple[list[bytes], int] | None = None
         """Batches from the bookies that are not yet in the response, and the offset after them."""
+        self.gap: int | None = None
+        """The requested offset, if compaction has removed every record from there to the end of the log."""
 
 
 class _Fetch:
     """Collects a Fetch response until it has `min_bytes`, a partition fails, or `max_wait_ms` have passed. As in Kafka,
-    only the first batch of the response may exceed a size limit."""
+    only the first batch of the response may exceed a size limit.
+
+    A partition that has only removed offsets left waits like one at its end, because KafkaJS asks for them again."""
 
     def __init__(self, shared: Shared, pool: Pool, traffic: Traffic, request: Request[wire.FetchRequest]) -> None:
         self._cache = shared.cache
@@ -101,12 +105,14 @@ class _Fetch:
                     opening = (each.opened_at for each in watched if not (each.end_is_known or each.stopped))
                     left = 0 if self._size else max(opening, default=-OPEN_SECONDS) + OPEN_SECONDS - self._now()
                     if left < 0.001:
-                        return
+                        break
                     timer.cancel()
                     timer = asyncio.get_running_loop().call_later(left, self._expire)
                 if not self._pool.free:
                     self._pool.notify(self._changed.set)
                 await self._changed.wait()
+            if in_gaps := [each for each in cursors if each.gap is not None and not (each.batches or each.error)]:
+                await gather_paced(self._cover_gap, in_gaps, CONCURRENT_READS)
         finally:
             timer.cancel()
             for partition in watched:
@@ -129,6 +135,8 @@ class _Fetch:
         if cursor.read is not None and cursor.partition is not None:
             (batches, end), cursor.read = cursor.read, None
             self._reserve(-(size := sum(map(len, batches))))
+            if not batches and cursor.gap is None:
+                cursor.gap = cursor.offset
             if self._fits(cursor, size):
                 self._add(cursor, batches, end)
             if cursor.offset < cursor.partition.log.end:
@@ -196,23 +204,42 @@ class _Fetch:
             elif cursor.offset < partition.log.end and (limit := self._limit(cursor)) > 0:
                 await self._read_bookies(cursor, partition, min(limit, share))
         except BookKeeperError as error:
-            with suppress(BookKeeperError):
-                await partition.log.refresh()
-            if cursor.offset < partition.log.start:  # retention has deleted the segment meanwhile
-                self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
-                return
-            if partition.stopped is None:
-                log.warning("cannot read %s at offset %d: %s", partition.log.name, cursor.offset, error)
-            known = self._version >= FIRST_VERSION_WITH_STORAGE_ERROR
-            self._fail(cursor, kafka_error(error, Code.KAFKA_STORAGE_ERROR if known else Code.NOT_LEADER_OR_FOLLOWER))
+            await self._read_failed(cursor, partition, error)
+
+    async def _cover_gap(self, cursor: _Cursor) -> None:
+        partition = cursor.partition
+        assert partition is not None
+        assert cursor.gap is not None
+        if self._limit(cursor) <= 0:
+            return
+        try:
+            batches = await partition.log.cover_gap(cursor.gap, cursor.offset, self._options(partition, 1))
+        except BookKeeperError as error:
+            await self._read_failed(cursor, partition, error)
+            return
+        if self._fits(cursor, sum(map(len, batches))):
+            self._add(cursor, batches, cursor.offset)
+
+    async def _read_failed(self, cursor: _Cursor, partition: Partition, error: BookKeeperError) -> None:
+        with suppress(BookKeeperError):
+            await partition.log.refresh()
+        if cursor.offset < partition.log.start:  # retention has deleted the segment meanwhile
+            self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
+            return
+        if partition.stopped is None:
+            log.warning("cannot read %s at offset %d: %s", partition.log.name, cursor.offset, error)
+        known = self._version >= FIRST_VERSION_WITH_STORAGE_ERROR
+        self._fail(cursor, kafka_error(error, Code.KAFKA_STORAGE_ERROR if known else Code.NOT_LEADER_OR_FOLLOWER))
+
+    def _options(self, partition: Partition, limit: int) -> ReadOptions:
+        append_time = partition.topic.configs.get("message.timestamp.type") == "LogAppendTime"
+        return ReadOptions(limit, append_time, self._version >= FIRST_VERSION_WITH_ZSTD)
 
     async def _read_bookies(self, cursor: _Cursor, partition: Partition, limit: int) -> None:
-        append_time = partition.topic.configs.get("message.timestamp.type") == "LogAppendTime"
-        options = ReadOptions(limit, append_time, self._version >= FIRST_VERSION_WITH_ZSTD)
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry
         self._reserve(limit)
         try:
-            cursor.read = await partition.log.read(cursor.offset, options)
+            cursor.read = await partition.log.read(cursor.offset, self._options(partition, limit))
             self._reserve(sum(map(len, cursor.read[0])))
         finally:
             self._pool.release(ENTRY_BYTES)

@@ -20,6 +20,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from .. import StreamEmptyError
 from ..client.entry import LedgerEntry
 from ..client.reader import LedgerReader
 from ..errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
@@ -38,6 +39,7 @@ from ..streams.internal import (
     decode_stored,
     epoch_of,
     has_gap,
+    last_record,
     omits_older,
     position_of,
     start_offset,
@@ -149,6 +151,8 @@ class Log:
         """The segment that `start` was computed from."""
         self._last_entry = (0, -1)
         """The number of the open segment, and its entry with the newest record below `end`."""
+        self._last_record: tuple[list[SegmentMetadata], int] | None = None
+        """A value of `segments`, and the offset of the last record that `cover_gap` found with it."""
         self._ahead = ReadAhead(context.runtime, name, responses)
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None
@@ -364,10 +368,10 @@ class Log:
 
         The result is filled from several completed segments, and exceeds the size limit only if it is a single record.
         Its last batch covers the removed offsets that follow it, because some clients cannot pass a batch without
-        records. That is returned only if no record follows `offset`. Raises the errors of a stream reader.
+        records. It is empty if no record follows `offset`; see `cover_gap`. Raises the errors of a stream reader.
         """
         found: list[bytes] = []
-        first, size, deadline = offset, 0, self._context.runtime.now() + FILL_SECONDS
+        size, deadline = 0, self._context.runtime.now() + FILL_SECONDS
         while True:
             try:
                 batches = await self._read_next(offset, options._replace(max_bytes=options.max_bytes - size))
@@ -384,9 +388,28 @@ class Log:
             if offset >= self.end or (found and not await self._continues_at(offset, has_room)):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
-        if not found:
-            return [empty_batch(first, offset, batches.epoch)], offset
-        return [*found[:-1], extend_batch(found[-1], offset)], offset
+        if found:
+            found[-1] = extend_batch(found[-1], offset)
+        return found, offset
+
+    async def cover_gap(self, offset: int, end: int, options: ReadOptions) -> list[bytes]:
+        """Return a batch that moves a consumer from `offset` to `end`, over the removed records that end the log.
+
+        It holds the record before the gap, which clients skip as they do in any batch that starts too early. A batch
+        without records makes kafka-go go back to offset 1, so it serves only if there is no record to repeat.
+        """
+        if self._last_record is None or self._last_record[0] is not self.segments:
+            segments, last = self.segments, -1
+            with suppress(StreamEmptyError):
+                last = (await last_record(self.stream.segments, self.stream.catalog)).sequence_id
+            self._last_record = segments, last
+        if (last := self._last_record[1]) >= offset:
+            return []  # it has just been appended
+        if last < self.start:
+            segment = await self._segment_with(end - 1)
+            return [empty_batch(offset, end, min(epoch_of(segment.ledger_id), self._epoch.value))]
+        batches = await self._read_next(last, options._replace(max_bytes=1))
+        return [extend_batch(batch, end) for batch in batches.finish()[-1:]]
 
     async def _continues_at(self, offset: int, has_room: bool) -> bool:
         """Return whether a read should go on because a completed segment starts at `offset`. One without records needs

@@ -10,7 +10,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from bookkeeper import CompactionPolicy, MergingPolicy, StreamPolicy
 from bookkeeper.broker.log import Log
 from bookkeeper.errors import NoSuchLedgerError
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches
+from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, decode_batches
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
 
@@ -57,7 +57,7 @@ async def consume(k, position, size=1 << 20):
         while batches.has_next():
             batch = batches.next_batch()
             position = batch.next_offset
-            assert list(batch) or (position == end and not offsets + found)
+            assert list(batch), "kafka-go cannot pass a batch without records"
         offsets += found
     assert position == end
     return offsets
@@ -67,7 +67,6 @@ async def consume(k, position, size=1 << 20):
 @pytest.mark.parametrize("last", [[15], []])
 @simulated()
 async def test_consumers_skip_gaps_from_every_offset(k, monkeypatch, size, times, last):
-    """A consumer gets a batch without records only if it starts after the last record."""
     if not last:
         remove_final_tombstones(monkeypatch)
     await write(k, "xaxxbx", "xx", "xy", "cd", "xeX", "Y", message_timestamp_type=times)
@@ -81,6 +80,36 @@ async def test_consumers_skip_gaps_from_every_offset(k, monkeypatch, size, times
         assert (await k.fetch(0))["records"] == {offset: before[offset] for offset in kept}
         await k.restart()
     assert (await k.send(KafkaRecord(b"", b"f")), await consume(k, 14)) == (16, [*last, 16])
+
+
+@pytest.mark.parametrize(("start", "repeated"), [(0, [0]), (1, [])])
+@simulated()
+async def test_a_fetch_in_a_gap_at_the_end_waits_for_a_record(k, monkeypatch, start, repeated):
+    remove_final_tombstones(monkeypatch)
+    await write(k, "ax", "X")
+    await compact(k)
+    await k.call("DeleteRecords", 2, topics=[{"name": "t", "partitions": [{"offset": start}]}])
+
+    consumer = KafkaClient(k.ns.context.runtime, [k.brokers.address(min(k.brokers.running))])
+
+    def fetch():
+        topics = [{"topic": "t", "partitions": [{"fetch_offset": 1, "partition_max_bytes": 1 << 20}]}]
+        return asyncio.ensure_future(consumer.call(None, "Fetch", 12, topics=topics, max_wait_ms=5000, min_bytes=1))
+
+    async def batches(fetching):
+        data = MemoryRecords((await fetching)["responses"][0]["partitions"][0]["records"])
+        return [([record.offset for record in batch], batch.next_offset) for batch in iter(data.next_batch, None)]
+
+    fetching = fetch()
+    await asyncio.sleep(4)
+    assert not fetching.done()
+    assert await batches(fetching) == [(repeated, 3)]
+    fetching = fetch()
+    await asyncio.sleep(1)
+    await k.send(KafkaRecord(b"", b"b"))
+    await asyncio.sleep(1)
+    assert fetching.done()
+    assert await batches(fetching) == [([3], 4)]
 
 
 @simulated()

@@ -103,8 +103,8 @@ def _missing_last_records(path: str, names: Sequence[str]) -> Finding:
     return Finding(
         "partition-ends-in-gap",
         Severity.WARNING,
-        f"compaction has removed the last record of {counted(len(names), 'partition')} in {path}, so kafka-go may "
-        f"repeat records and KafkaJS fetches without a pause: {examples(names)}",
+        f"compaction has removed the last record of {counted(len(names), 'partition')} in {path}, so groups of "
+        f"kafka-go and KafkaJS show a lag that never ends: {examples(names)}",
         "produce one record to each of these partitions, such as a tombstone for an unused key: pipe that key to "
         f"`bookkeeper stream append STREAM --keys --tombstones --namespace {shlex.quote(path)}`",
     )
