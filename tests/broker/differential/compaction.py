@@ -38,9 +38,12 @@ class History:
                 "retry": (await self.produce(first))["base_offset"],
                 "keyless": await self.produce(build_batch([(1, b"k", TIME, ()), (1, None, TIME, ())])),
             }
-        topics = [{"name": TOPIC, "partitions": [{"offset": rng.randrange(self.end)}]}]
-        seen["deletion"] = await session.call("DeleteRecords", 2, topics=topics, timeout_ms=LONG)
+        seen["deletion"] = await self.delete_records()
         return session.symbolic(seen | {"after deletion": await self.observe()})
+
+    async def delete_records(self):
+        topics = [{"name": TOPIC, "partitions": [{"offset": self.rng.randrange(self.end)}]}]
+        return await self.session.call("DeleteRecords", 2, topics=topics, timeout_ms=LONG)
 
     async def produce(self, batch):
         return produce_result(await self.session.call("Produce", 9, **produce_request(TOPIC, 0, batch)))
