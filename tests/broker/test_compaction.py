@@ -18,7 +18,7 @@ from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.compaction.ledgers import unreferenced
 from bookkeeper.streams.topics import Topics, read_brokers
 from bookkeeper.testing import EmbeddedCluster
-from tests.chaos.process import PATIENCE, until
+from tests.chaos.process import PATIENCE, Stuck, until
 from tests.releases.operated import command
 from tests.releases.test_operated_clusters import FREQUENT_COLLECTION
 from tests.support.scale import scaled
@@ -122,6 +122,16 @@ class Brokers:
         async def new_drafts():
             return await unused_ledgers() - drafts
 
+        async def next_drafts():
+            """On a busy machine, a compaction can finish before its broker is killed. Then cause another one."""
+            for _ in range(4):
+                with suppress(Stuck):
+                    return await until(new_drafts, "a compaction to write a ledger", seconds=45)
+                records = await asyncio.to_thread(consume, self.servers, topics[0])
+                if len(records) == len(dict(records)):
+                    await asyncio.to_thread(produce, self.servers, topics[0], records * 3)
+            return await until(new_drafts, "a compaction to write a ledger")
+
         async def finished():
             contents = [await asyncio.to_thread(consume, self.servers, topic) for topic in topics]
             return all(len(records) == len(dict(records)) for records in contents) and not await unused_ledgers()
@@ -129,7 +139,7 @@ class Brokers:
         for topic in reversed(topics):
             await catalog.configure(topic, lambda _: EAGER | {"file.delete.delay.ms": "0"})
         for _ in self.brokers:
-            drafts |= await until(new_drafts, "a compaction to write a ledger")
+            drafts |= await next_drafts()
             leader = (await read_brokers(self.namespace))[(await catalog.get(topics[0])).leaders[0]]
             await self.brokers[leader.address].kill()
             drafts |= await unused_ledgers()  # it may have begun another meanwhile
