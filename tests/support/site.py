@@ -79,6 +79,7 @@ API = {
             "bookkeeper.KeyedRecord",
             "bookkeeper.RetentionPolicy",
             "bookkeeper.CompactionPolicy",
+            "bookkeeper.MergingPolicy",
             "bookkeeper.Compacted",
             "bookkeeper.StreamSchema",
             "bookkeeper.RetentionMode",

@@ -205,7 +205,7 @@ class NamedSegments:
         warning once the stream passes half of that limit, or half of the number of segments that Java clients
         support."""
         count, limit, threshold = count_segments(self._list.names), segment_limit(), paging_threshold(self._tree)
-        remedy = "truncate it with delete, offload it, or set a retention policy (if it is compacted, copy it instead)"
+        remedy = "truncate it with delete, offload it, or set a retention or merging policy"
         if count + added > limit:
             raise SegmentLimitError(
                 f"stream {self._name} has {count} segments, and {added} more would exceed the limit of {limit}; "

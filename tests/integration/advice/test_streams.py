@@ -70,6 +70,21 @@ async def test_the_segments_of_dead_writers_are_completed(op, ns, monkeypatch):
     assert await records(ns, "s") == ENTRIES
 
 
+@follows("merging-disabled")
+async def test_a_namespace_of_an_earlier_release_merges_after_one_command(op, ns):
+    await ns.context.defaults.update(lambda _: {})  # as release 0.3.0 created it
+    for entry in ENTRIES[:3]:
+        async with ns.open_writer("s", create=True) as writer:
+            await writer.append(entry)
+    await op.gone("merging-disabled")
+    await op.run("stream policy s --merge --merge-segments 2")
+    assert not (await ns.compact("s")).merged
+    await (await op.advice("merging-disabled")).run("stream enable-merging")
+    await op.gone("merging-disabled")
+    await op.run("stream maintain")
+    assert (len((await ns.info("s")).segments), await records(ns, "s")) == (2, ENTRIES[:3])
+
+
 @follows("partition-ends-in-gap")
 async def test_a_partition_gets_a_last_record_again(op, ns, monkeypatch):
     monkeypatch.setattr(Compactor, "_final_tombstone", AsyncMock(return_value=None))  # as release 0.3.0 did

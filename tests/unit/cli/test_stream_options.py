@@ -152,3 +152,18 @@ def test_a_stream_is_compacted_once_it_has_the_policy(stream):
     assert "compacted" in stream("info", "a").stdout
     stream("verify", "a")
     assert "compaction" not in stream("policy", "a", "--no-compact").stdout
+
+
+def test_a_stream_merges_by_its_policy_or_by_the_default(stream, namespace):
+    for line in b"1\n", b"2\n", b"3\n":
+        stream("append", "a", "--create", lines=line)
+    assert "add --merge" in " ".join(stream("policy", "a", "--merge-segments", "2", code=2).output.split())
+    assert "already enabled" in " ".join(stream("enable-merging").output.split())
+    stream("policy", "--default", "--merge", "--merge-segments", "2", "--merge-grace", "0")
+    stream("policy", "a", "--no-merge")
+    assert "merged" not in stream("maintain").stdout
+    stream("policy", "a", "--merge")
+    assert namespace.policy("a").merging == namespace.policy().merging
+    assert "deleted 2 replaced ledgers, merged 2 segments" in stream("maintain").stdout
+    assert stream("read", "a").stdout == "1\n2\n3\n"
+    stream("verify", "a")

@@ -38,6 +38,7 @@ async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_le
                         found.append(_missing_ledgers(path, lacking))
                     if gaps := await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace)):
                         found.append(_missing_last_records(path, gaps))
+                    found += await _merging_disabled(namespace)
     except (BookKeeperError, TimeoutError) as error:
         found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
     return found
@@ -97,6 +98,28 @@ async def _ends_in_gap(stream: Stream) -> bool:
     except StreamEmptyError:
         return True
     return last.sequence_id < written[-1].sequence_id + written[-1].records - 1
+
+
+async def _merging_disabled(namespace: Namespace) -> list[Finding]:
+    """Report the streams that would merge their segments if the namespace allowed it."""
+
+    async def would_merge(stream: Stream) -> bool:
+        policy = await stream.settings.policy()
+        return policy.compaction is not None if policy.merging is None else policy.merging.segment_bytes > 0
+
+    if await namespace.context.defaults.merging_enabled() or not (
+        names := await _streams_where(namespace, would_merge)
+    ):
+        return []
+    what = (
+        f"merging is not enabled in {namespace.path}, so the segments of {counted(len(names), 'stream')} grow in "
+        f"number with age: {examples(names)}"
+    )
+    advice = (
+        "once no broker, application or job of release 0.3.0 or earlier uses the namespace, run "
+        f"`bookkeeper stream enable-merging --namespace {shlex.quote(namespace.path)}`"
+    )
+    return [Finding("merging-disabled", Severity.NOTE, what, advice)]
 
 
 def _missing_last_records(path: str, names: Sequence[str]) -> Finding:

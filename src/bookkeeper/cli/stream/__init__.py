@@ -25,6 +25,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "verify": check.verify,
     "truncate": manage.truncate,
     "policy": policy.policy,
+    "enable-merging": policy.enable_merging,
     "purge": manage.purge,
     "compact": manage.compact,
     "maintain": check.maintain,

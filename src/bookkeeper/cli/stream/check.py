@@ -112,7 +112,7 @@ def maintain(
     create: Annotated[bool, typer.Option("--create", help="Create the namespace if it does not exist.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Apply the retention and compaction policies of all streams, and clean up after dead writers and publishers."""
+    """Apply all streams' retention, compaction and merging, and clean up after dead writers and publishers."""
     target = at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:

@@ -86,12 +86,13 @@ def compaction_text(done: Compacted) -> str:
     return (
         f"compacted {counted(done.segments, 'segment')}, removed {counted(done.removed, 'record')}, deleted "
         f"{counted(len(done.deleted), 'replaced ledger')}"
-    )
+    ) + (f", merged {counted(done.merged, 'segment')}" if done.merged else "")
 
 
 def compaction_json(done: Compacted) -> dict[str, object]:
     """Summarise a compaction for `--json`."""
     sizes = {"bytes_read": done.bytes_read, "bytes_written": done.bytes_written}
+    sizes |= {"merged": done.merged, "bytes_merged": done.bytes_merged}
     return {"segments": done.segments, "removed": done.removed, **sizes, "deleted_ledgers": list(done.deleted)}
 
 

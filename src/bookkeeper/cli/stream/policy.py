@@ -14,6 +14,7 @@ from ... import (
     Codec,
     CompactionPolicy,
     Compression,
+    MergingPolicy,
     Namespace,
     Replication,
     RetentionMode,
@@ -28,8 +29,8 @@ from ...runtime import Runtime
 from ...streams.internal import LAST_GRACE, Stream, Topics, encode_policy, exclude_old_brokers
 from ...units import parse_duration, parse_size
 from ..options import JsonOption, duration_option, grouped, size_option
-from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table
-from .common import NamespaceOptions
+from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table, sure
+from .common import ForceOption, NamespaceOptions
 
 DEFAULTS = StreamPolicy(RetentionPolicy(), Replication(), WritePolicy(), Codec.RAW, BookieGroups(ALL))
 
@@ -108,6 +109,18 @@ class Changes:
         float | None,
         duration_option("--compaction-grace", help="Seconds to keep replaced ledgers for metadata backups."),
     ] = None
+    merge: Annotated[
+        bool | None, typer.Option("--merge/--no-merge", help="Merge small segments, which Java then cannot read.")
+    ] = None
+    merge_segment_bytes: Annotated[
+        int | None, size_option("--merge-bytes", help="Size limit of a merged segment. Default: 128MiB.")
+    ] = None
+    merge_min_segments: Annotated[
+        int | None, typer.Option("--merge-segments", help="Small segments that start a merge. Default: 64.")
+    ] = None
+    merge_grace: Annotated[
+        float | None, duration_option("--merge-grace", help="Like --compaction-grace, for other streams.")
+    ] = None
 
     def values(self) -> dict[str, Any]:
         given = {name: value for name, value in vars(self).items() if value is not None}
@@ -151,10 +164,10 @@ def policy(
     reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show or change retention, compaction, rolling, batching, replication, placement and codec.
+    """Show or change retention, compaction, merging, rolling, batching, replication, placement and codec.
 
     Setting --max-age or --max-bytes turns automatic retention on, unless --retention is set to explicit.
-    `stream maintain` applies retention and compaction. Writers read the policy when they open.
+    `stream maintain` applies retention, compaction and merging. Writers read the policy when they open.
     """
     if (name is None) != default:
         fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)
@@ -179,6 +192,8 @@ def policy(
             await settings.set_policy(own, sets_retention=sets_retention)
             own = await settings.own_policy()
             print_notice(f"changed the policy of {target}")
+            if values.get("merge") and not await settings.merging_enabled():
+                print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
         return _over(await _with_topic_limits(namespace, name, own), inherited)
 
     effective = at.run(work)
@@ -192,6 +207,23 @@ def policy(
     rows = [("codec", shown.pop("codec"))]
     rows += [(f"{group}.{key}", _text(value)) for group, each in shown.items() for key, value in each.items()]
     print_table(None, ("setting", "value"), rows)
+
+
+@grouped
+def enable_merging(at: NamespaceOptions, force: ForceOption = False) -> None:
+    """Let the streams of a namespace that release 0.3.0 or earlier created merge their small segments.
+
+    Compacted streams then merge, and others with `stream policy --merge`. Those releases cannot use a merged stream, so
+    upgrade all brokers, applications and jobs first. Newer namespaces do not need this command.
+    """
+    target = at.target()
+    if at.run(lambda namespace, _: namespace.context.defaults.merging_enabled()):
+        print_notice(f"merging is already enabled in {target}")
+        return
+    if not force and not sure(f"Let streams in {target} merge, so that release 0.3.0 and earlier cannot use them?"):
+        fail("nothing was changed")
+    at.run(lambda namespace, _: namespace.enable_merging(), doing="enabling merging")
+    print_notice(f"merging is enabled in {target}")
 
 
 async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:
@@ -249,7 +281,22 @@ def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, An
             groups["placement"] = replace(own.placement or inherited.placement or BookieGroups(ALL), **given)
         except IncorrectParameterError as error:
             raise ConfigurationError(f"invalid --groups or --secondary-groups: {error}") from None
-    return replace(own, **groups, compaction=_changed_compaction(own.compaction, values))
+    own = replace(own, **groups, compaction=_changed_compaction(own.compaction, values))
+    return replace(own, merging=_changed_merging(own, inherited, values))
+
+
+def _changed_merging(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> MergingPolicy | None:
+    """A stream is exempt from the namespace's default, and from that of compacted streams, by a size limit of 0."""
+    given = {each.name: values[key] for each in fields(MergingPolicy) if (key := f"merge_{each.name}") in values}
+    if not given and "merge" not in values:
+        return own.merging
+    current = own.merging or inherited.merging or MergingPolicy()
+    is_on = bool(own.merging or inherited.merging or own.compaction) and current.segment_bytes > 0
+    if values.get("merge", is_on):
+        return replace(current, **{"segment_bytes": current.segment_bytes or MergingPolicy().segment_bytes, **given})
+    if given:
+        raise ConfigurationError("merging is off, so its settings have no effect; add --merge")
+    return replace(current, segment_bytes=0)
 
 
 def _changed_compaction(current: CompactionPolicy | None, values: Mapping[str, Any]) -> CompactionPolicy | None:

@@ -1,7 +1,7 @@
 """Pages: the metadata of consecutive completed segments, stored as one record (spec streams §4.5). No I/O.
 
     ledgers/logrecs_<first number>_<last number>_page    `HEADER`, then one segment record per line
-    ledgers/logrecs_<first number>_<last number>_merged_page    `MERGED_HEADER`, then one merged segment (§10.8)
+    ledgers/logrecs_<first number>_<last number><`MERGED`>_page    `MERGED_HEADER`, then one merged segment (§10.8)
 
 A page stays in the segment list, and its header reads as segment version 255. A client that does not know pages
 therefore fails on it, and cannot take the remaining segments for the whole stream.
@@ -18,9 +18,11 @@ from .paths import completed_name
 HEADER = b"255;segment page v1, needs a newer client"
 MERGED_HEADER = b"255;merged segment v1, needs a newer client"
 SUFFIX = "_page"
-MERGED_SUFFIX = f"_merged{SUFFIX}"
+MERGED = "_merged_needs_a_newer_client"
+"""In a page's name. Some errors of earlier releases quote only that."""
+MERGED_SUFFIX = MERGED + SUFFIX
 
-_NAME = re.compile(r"logrecs_(\d{18})_(\d{18})(?:_merged)?_page\Z", re.ASCII)
+_NAME = re.compile(rf"logrecs_(\d{{18}})_(\d{{18}})(?:{MERGED})?_page\Z", re.ASCII)
 
 
 def page_name(first: int, last: int, *, merged: bool = False) -> str:

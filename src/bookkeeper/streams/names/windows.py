@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from .pages import count_numbers, is_page, page_name, page_numbers
+from .pages import MERGED, count_numbers, is_page, page_name, page_numbers
 from .paths import COMPLETED, completed_name, inprogress_name
 
 S = TypeVar("S")
@@ -23,7 +23,7 @@ SHORT = 32
 MARGIN = 3
 """Records on each side of the focus. A writer that reopens needs its last two segments and their predecessor."""
 
-_NAME = re.compile(r"(?:logrecs|inprogress)_\d{18}|logrecs_\d{18}_\d{18}(?:_merged)?_page", re.ASCII)
+_NAME = re.compile(rf"(?:logrecs|inprogress)_\d{{18}}|logrecs_\d{{18}}_\d{{18}}(?:{MERGED})?_page", re.ASCII)
 _LENGTHS = {len(completed_name(1)), len(page_name(1, 1)), len(page_name(1, 1, merged=True))}
 
 
