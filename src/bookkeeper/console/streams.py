@@ -163,6 +163,7 @@ async def part(work: Awaitable[Any], timeout: float | None = None) -> dict[str, 
 def _segment(segment: SegmentMetadata, live: bool, offloaded: bool) -> dict[str, Any]:
     return {
         "number": segment.number,
+        **({} if segment.merged is None else {"last_number": segment.last_number}),
         "ledger": str(segment.stored_ledger_id) if live and segment.stored_ledger_id is not None else None,
         "compacted": segment.cleaned is not None,
         "offloaded": offloaded,

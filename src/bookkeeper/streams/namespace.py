@@ -207,12 +207,12 @@ class Namespace:
     async def first(self, name: str) -> Record:
         """Return the oldest retained record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
         stream = await self._stream(name)
-        return await first_record(stream.segments, stream.catalog)
+        return await first_record(stream.history)
 
     async def last(self, name: str) -> Record:
         """Return the newest visible record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
         stream = await self._stream(name)
-        return await last_record(stream.segments, stream.catalog)
+        return await last_record(stream.history)
 
     async def count(self, name: str, start: DLSN | str = EARLIEST, until: DLSN | str | None = None) -> int:
         """Count the retained, visible records from `start` to before `until`.
@@ -221,7 +221,7 @@ class Namespace:
         """
         end = None if until is None else checked_position(until)
         stream = await self._stream(name)
-        return await count_records(stream.segments, checked_position(start), end, stream.catalog)
+        return await count_records(stream.history, checked_position(start), end)
 
     async def lag(self, name: str, subscriber: str) -> int:
         """Return how many retained, visible records a subscriber has not acknowledged.
@@ -246,7 +246,7 @@ class Namespace:
         else:
             raise IncorrectParameterError("pass exactly one of txid and time")
         stream = await self._stream(name)
-        return await StreamReader(stream.segments, wanted, tail=False, catalog=stream.catalog).locate()
+        return await StreamReader(stream.segments, wanted, tail=False, catalog=stream.history).locate()
 
     async def verify(self, name: str) -> AsyncGenerator[CheckedSegment, None]:
         """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment.
@@ -599,7 +599,7 @@ class Namespace:
                 ignore_truncation=ignore_truncation,
                 right=right,
                 skip_truncated=skip_truncated,
-                catalog=stream.catalog,
+                catalog=stream.history,
                 skip_lost=skip_lost,
                 abandoned=stream.abandoned() if recover_abandoned and self.context.federation is None else None,
             )

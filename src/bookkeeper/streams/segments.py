@@ -63,6 +63,16 @@ class SegmentStore(Protocol):
         """Yield the ordered segment list, now and after each change. A caller that needs only one segment can select it
         with `focus`; segments far from that one may then be omitted."""
 
+    async def check_identity(self) -> None:
+        """Raise `StreamNotFoundError` if the stream is gone, or `StreamMetadataError` while it is being renamed."""
+
+    async def check_not_emptied(self) -> None:
+        """For a stream that had a completed segment: raise `StreamNotFoundError` if a deletion has removed them all.
+        A purge keeps the newest, and a restore that leaves none goes back to segment 1 or before it."""
+
+    async def was_compacted(self) -> bool:
+        """Return whether a compaction or merge of the stream has ever begun."""
+
     async def release(self) -> None:
         """Give up ownership of the stream. Idempotent."""
 

@@ -31,10 +31,9 @@ from .names.namespaces import NamespaceSettings
 from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
-from .reading.history import Catalog, History
+from .reading.history import History
 from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
-from .retention.mark import read_mark
 from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import Retained, Truncation
@@ -57,21 +56,10 @@ class Stream:
         self.records = records
         """The stream's identity, highest segment number and highest txid at the time of loading."""
         self.settings = context.settings(self.name)
-        self.offloads = OffloadIndex(context.tree, self.paths)
         self.segments = NamedSegments(context.tree, logs, records, context.ledgers)
         """The segment list. Each call lists it again, but reads only the records that are not cached."""
-        # No method of `self` here: a reference cycle would keep the segment cache until a full garbage collection.
-        self.catalog = Catalog(
-            context.runtime,
-            self.offloads,
-            partial(read_mark, context.tree, self.paths),
-            self.settings.keyed,
-            self.segments.check_identity,
-            self.segments.check_not_emptied,
-            self.settings.schema,
-            self.segments.was_compacted,
-        )
-        self.history = History(self.segments, self.catalog)
+        self.history = History(self.segments, context, self.paths)
+        self.offloads = self.history.offloads
         self._logs = logs
 
     @classmethod

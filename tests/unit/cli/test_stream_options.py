@@ -166,4 +166,5 @@ def test_a_stream_merges_by_its_policy_or_by_the_default(stream, namespace):
     assert namespace.policy("a").merging == namespace.policy().merging
     assert "deleted 2 replaced ledgers, merged 2 segments" in stream("maintain").stdout
     assert stream("read", "a").stdout == "1\n2\n3\n"
+    assert '"last_number": 2' in stream("info", "a", "--json").stdout
     stream("verify", "a")

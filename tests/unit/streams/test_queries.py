@@ -11,6 +11,7 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, IdleReaderError, StreamEmptyError
 from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.queries import count_records, first_record, last_record
 from bookkeeper.streams.reading.reader import EARLIEST, Record, StreamReader, TxId
 from bookkeeper.streams.writer import StreamWriter, open_writer
@@ -38,10 +39,10 @@ async def all_of(store: StoreUnderTest) -> list[Record]:
 
 async def test_an_empty_stream_has_no_first_and_no_last(store: StoreUnderTest) -> None:
     with pytest.raises(StreamEmptyError):
-        await first_record(store)
+        await first_record(History(store))
     with pytest.raises(StreamEmptyError):
-        await last_record(store)
-    assert await count_records(store, EARLIEST, None) == 0
+        await last_record(History(store))
+    assert await count_records(History(store), EARLIEST, None) == 0
 
 
 @pytest.mark.parametrize("closed", [False, True])
@@ -50,14 +51,14 @@ async def test_first_last_and_counts_are_those_of_what_is_read(store: StoreUnder
     if closed:
         await writer.close()
     records = await all_of(store)
-    assert await first_record(store) == records[0]
-    assert await last_record(store) == records[-1]
+    assert await first_record(History(store)) == records[0]
+    assert await last_record(History(store)) == records[-1]
     ends = [EARLIEST, *(record.position for record in records), records[-1].position.next(), DLSN(99, 0, 0)]
     for start in ends:
-        assert await count_records(store, start, None) == sum(record.position >= start for record in records)
+        assert await count_records(History(store), start, None) == sum(record.position >= start for record in records)
         for until in ends:
             expected = sum(start <= record.position < until for record in records)
-            assert await count_records(store, start, until) == expected, (start, until)
+            assert await count_records(History(store), start, until) == expected, (start, until)
     await writer.abort()
 
 
@@ -80,8 +81,8 @@ async def test_a_sealed_stream_ends_with_its_last_record(store: StoreUnderTest) 
     writer = await write_some(store)
     records = await all_of(store)
     await writer.mark_end()
-    assert await last_record(store) == records[-1]
-    assert await count_records(store, EARLIEST, None) == len(records)
+    assert await last_record(History(store)) == records[-1]
+    assert await count_records(History(store), EARLIEST, None) == len(records)
 
 
 async def test_a_reader_ends_before_a_position(store: StoreUnderTest) -> None:

@@ -1,6 +1,5 @@
 """Searches and plans on a stream that changes meanwhile."""
 
-from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -35,7 +34,7 @@ async def test_a_search_in_a_partition_fails_if_the_open_ledger_is_missing(ns, m
 async def test_planning_continues_while_the_stream_is_being_renamed(ns):
     await write(ns, "a")
     history = (await Stream.load(ns.context, "a")).history
-    history.catalog = replace(history.catalog, check_identity=AsyncMock(side_effect=StreamMetadataError("renamed")))
+    history.store.check_identity = AsyncMock(side_effect=StreamMetadataError("renamed"))
     planner = seek.RangePlanner(history, None, None, None, "auto")
     await planner.load(seek.END)
     assert len(planner.layout.segments) == 1

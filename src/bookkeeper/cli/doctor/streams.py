@@ -94,7 +94,7 @@ async def _ends_in_gap(stream: Stream) -> bool:
     if not written or written[-1].survivors is None:
         return False
     try:
-        last = await last_record(stream.segments, stream.catalog)
+        last = await last_record(stream.history)
     except StreamEmptyError:
         return True
     return last.sequence_id < written[-1].sequence_id + written[-1].records - 1

@@ -128,6 +128,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
 def _describe(segment: SegmentMetadata) -> dict[str, object]:
     return {
         "number": segment.number,
+        **({} if segment.merged is None else {"last_number": segment.last_number}),
         "ledger": segment.stored_ledger_id,
         "completed": segment.completed,
         "records": segment.stored_records,
@@ -142,7 +143,7 @@ def _row(segment: SegmentMetadata) -> tuple[object, ...]:
     state = "compacted" if segment.cleaned else "completed" if segment.completed else "being written"
     cut = segment.truncation.name.lower()
     return (
-        str(segment.number),
+        str(segment.number) if segment.merged is None else f"{segment.number} to {segment.last_number}",
         ledger_text(segment),
         state if cut == "active" else f"{state}, {cut}",
         segment.stored_records if segment.completed else "",

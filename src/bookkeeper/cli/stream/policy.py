@@ -192,8 +192,7 @@ def policy(
             await settings.set_policy(own, sets_retention=sets_retention)
             own = await settings.own_policy()
             print_notice(f"changed the policy of {target}")
-            if values.get("merge") and not await settings.merging_enabled():
-                print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
+            await _warn_if_merging_is_disabled(namespace, values)
         return _over(await _with_topic_limits(namespace, name, own), inherited)
 
     effective = at.run(work)
@@ -224,6 +223,11 @@ def enable_merging(at: NamespaceOptions, force: ForceOption = False) -> None:
         fail("nothing was changed")
     at.run(lambda namespace, _: namespace.enable_merging(), doing="enabling merging")
     print_notice(f"merging is enabled in {target}")
+
+
+async def _warn_if_merging_is_disabled(namespace: Namespace, values: Mapping[str, Any]) -> None:
+    if values.get("merge") and not await namespace.context.defaults.merging_enabled():
+        print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
 
 
 async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:

@@ -254,7 +254,7 @@ const stream = (data, parameters) => [
         ["Type", ([, type]) => type, "payload"],
       ])))),
   card("Segments", "Newest first", table(data.segments, [
-    ["Segment", (s) => s.number],
+    ["Segment", (s) => s.last_number ? `${s.number} to ${s.last_number}` : s.number],
     ["Ledger", (s) => s.ledger && link(s.ledger, "ledger", { id: s.ledger })],
     ["State", (s) => [s.records == null ? "open" : "completed", TRUNCATION[s.truncation], s.offloaded && "offloaded",
       s.compacted && "compacted"].filter(Boolean).map((state) => [badge(state), " "])],

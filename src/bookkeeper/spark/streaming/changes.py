@@ -39,7 +39,7 @@ class SourceChanges:
 
     async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
         """Warn or raise if an overwrite has replaced a stream's records since the query reached its current offset."""
-        at, first, catalog = reached.positions.get(name), stream.layout.earliest, stream.history.catalog
+        at, first = reached.positions.get(name), stream.layout.earliest
         if (
             at is None
             or reached.first
@@ -47,7 +47,7 @@ class SourceChanges:
         ):
             return
         truncated = first.segment > 1 and at <= first  # an overwrite truncates everything before it
-        if truncated and catalog and (mark := await catalog.mark()) and at <= (mark.superseded, 0, 0):
+        if truncated and (mark := await stream.history.mark()) and at <= (mark.superseded, 0, 0):
             self._report(
                 name,
                 "it was overwritten, so its new records replace earlier ones. Rebuild the output with a new "

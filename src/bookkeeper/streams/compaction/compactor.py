@@ -197,7 +197,7 @@ class Compactor:
                 return None
             if segment.stored_records:
                 with suppress(StreamEmptyError):
-                    last = await last_record(self._history.store, self._history.catalog)
+                    last = await last_record(self._history)
                     return segment.number if last.position < segment.end and is_tombstone(last.payload) else None
         return None
 

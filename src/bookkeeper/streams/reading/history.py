@@ -8,19 +8,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import cached_property
 from typing import TypeVar
 
 from ...client.reader import LedgerReader
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
 from ...runtime.api import Runtime
 from ..archive import find_txid, read_entries
+from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
+from ..names.paths import LogPaths
 from ..names.windows import NEWEST, Focus, Window, omits_older
-from ..retention.mark import Mark
+from ..retention.mark import Mark, read_mark
 from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments import SegmentStore
@@ -42,24 +45,6 @@ ARCHIVE_SEEK_ENTRIES = 32
 """A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
 
 
-@dataclass(frozen=True, slots=True)
-class Catalog:
-    """A stream's metadata other than its segment list: offloaded files, truncation position, codec and schema."""
-
-    runtime: Runtime
-    offloads: OffloadIndex
-    mark: Callable[[], Awaitable[Mark | None]]
-    keyed: Callable[[], Awaitable[bool]]
-    check_identity: Callable[[], Awaitable[None]]
-    """Raises `StreamNotFoundError` unless the name still refers to the stream that was opened, and
-    `StreamMetadataError` while that is being renamed."""
-    check_not_emptied: Callable[[], Awaitable[None]]
-    """For a stream that had a completed segment: raises `StreamNotFoundError` if a deletion has removed them all.
-    A purge keeps the newest, and a restore that leaves none goes back to segment 1 or before it."""
-    schema: Callable[[], Awaitable[StreamSchema | None]] | None = None
-    was_compacted: Callable[[], Awaitable[bool]] | None = None
-
-
 class StillOpen(Exception):
     """Raised when a non-tailing read reaches the last visible entry of a ledger that is still open."""
 
@@ -67,21 +52,48 @@ class StillOpen(Exception):
 class History:
     """Lists a stream's segments and reads their entries, from ledgers or from offloaded files."""
 
-    def __init__(self, store: SegmentStore, catalog: Catalog | None = None) -> None:
+    def __init__(
+        self, store: SegmentStore, context: NamespaceContext | None = None, paths: LogPaths | None = None
+    ) -> None:
+        """Without the namespace and the stream's paths, only the segment list and its ledgers are known: no
+        offloaded files, replaced ledgers, truncation mark, codec or schema."""
         self.store = store
-        self.catalog = catalog
         self.is_long = False
         """Whether a window has been used."""
+        self._context = context
+        self._paths = paths
+        self._settings = context.settings(paths.name) if context and paths else None
         self._had_completed = False
 
+    @property
+    def runtime(self) -> Runtime:
+        assert self._context is not None
+        return self._context.runtime
+
+    @cached_property
+    def offloads(self) -> OffloadIndex:
+        assert self._context is not None
+        assert self._paths is not None
+        return OffloadIndex(self._context.tree, self._paths)
+
     async def keyed(self) -> bool:
-        return self.catalog is not None and await self.catalog.keyed()
+        return self._settings is not None and await self._settings.keyed()
 
     async def schema(self) -> StreamSchema | None:
-        return None if self.catalog is None or self.catalog.schema is None else await self.catalog.schema()
+        return None if self._settings is None else await self._settings.schema()
+
+    async def mark(self) -> Mark | None:
+        """Return the record of how far the stream is truncated, if it has one."""
+        return await read_mark(self._context.tree, self._paths) if self._context and self._paths else None
+
+    async def check_identity(self) -> None:
+        """Raise `StreamNotFoundError` unless the name still refers to the stream that was opened, and
+        `StreamMetadataError` while that is being renamed."""
+        if self._context is not None:
+            await self.store.check_identity()
 
     def is_past(self, time_ms: int) -> bool:
-        return self.catalog is not None and time_ms <= self.catalog.runtime.wall_ms()
+        return self._context is not None and time_ms <= self.runtime.wall_ms()
 
     async def segments(self) -> Sequence[SegmentMetadata]:
         return await self.with_offloaded((await self.store.load()).segments)
@@ -154,16 +166,16 @@ class History:
     async def with_offloaded(
         self, live: Sequence[SegmentMetadata], focus: Focus | None = None
     ) -> Sequence[SegmentMetadata]:
-        if self.catalog is None:
+        if self._context is None:
             return live
         if any(segment.completed for segment in live):
             self._had_completed = True
         elif self._had_completed:
-            await self.catalog.check_not_emptied()
+            await self.store.check_not_emptied()
         if live and not omits_older(live) and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
-            offloads = self.catalog.offloads
+            offloads = self.offloads
             live = with_copies(live, await offloads.load()) if focus is None else await offloads._around(live, focus)
-        await self.catalog.check_identity()  # last, so that it covers everything read before
+        await self.check_identity()  # last, so that it covers everything read before
         return live
 
     async def numbered(self, segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata:
@@ -216,7 +228,7 @@ class History:
     async def replacement(self, segment: SegmentMetadata) -> SegmentMetadata | None:
         """Return a segment's current metadata if compaction has replaced its ledger since, or the segment into which it
         was merged, else None."""
-        if self.catalog is None or self.catalog.was_compacted is None or not await self.catalog.was_compacted():
+        if self._context is None or not await self.store.was_compacted():
             return None
         for each in await self.store.listed(Focus(segment.number)):
             if each.holds(segment) and each.survivors not in (None, segment.survivors):
@@ -269,10 +281,10 @@ class History:
 
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the offloaded copy of a segment whose ledger failed with `error`. Without one, raise that error."""
-        if self.catalog is not None:
-            copy = await self.catalog.offloads.get(segment.number)
+        if self._context is not None:
+            copy = await self.offloads.get(segment.number)
             if copy is not None and copy.segment.ledger_id == segment.ledger_id:
-                return self.catalog.runtime, copy
+                return self.runtime, copy
         raise error
 
     async def archived(self, segment: SegmentMetadata, start: DLSN, error: BKError) -> Entries:

@@ -14,27 +14,25 @@ from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import ALL, Window, omits_newer, omits_older
-from ..segments import SegmentStore
 from ..tags import check_position
 from .compacted import Original
-from .history import END, Catalog, History, visible_end
+from .history import END, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
 from .search import decode_stored
 from .segment_list import retained
 
 
-async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
+async def first_record(history: History) -> Record:
     """Return the oldest retained record. Raises `StreamEmptyError`."""
-    async with aclosing(StreamReader(store, tail=False, catalog=catalog).batches()) as batches:
+    async with aclosing(StreamReader(history.store, tail=False, catalog=history).batches()) as batches:
         async for batch in batches:
             return next(batch.records())
     raise StreamEmptyError("the stream has no records")
 
 
-async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
+async def last_record(history: History) -> Record:
     """Return the newest visible record. Raises `StreamEmptyError`."""
-    history = History(store, catalog)
     segments = await history.near(END)
     found = await _last_in(history, segments)
     if found is None and omits_older(segments):
@@ -87,9 +85,8 @@ async def _last_entry(history: History, segment: SegmentMetadata) -> Original | 
     return found
 
 
-async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, catalog: Catalog | None = None) -> int:
+async def count_records(history: History, start: DLSN, until: DLSN | None) -> int:
     """Count the retained records from `start` to before `until`, or to the visible end if that is None."""
-    history = History(store, catalog)
     segments, total = await _range_ends(history, start, END if until is None else until)
     check_position(segments, start)
     for segment in retained(segments):

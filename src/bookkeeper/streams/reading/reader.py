@@ -22,7 +22,7 @@ from ..errors import EndOfStreamError, IdleReaderError
 from ..segments import SegmentStore
 from ..tags import is_reached
 from .buffer import Batches, Cursor, Pause, Prefetcher
-from .history import Catalog, History
+from .history import History
 from .locks import ReaderLocks
 from .lost import LostRecords
 from .records import Origin, Record, RecordBatch
@@ -62,11 +62,11 @@ class StreamReader:
         ignore_truncation: bool = False,
         right: ReaderLocks | None = None,
         skip_truncated: bool = False,
-        catalog: Catalog | None = None,
+        catalog: History | None = None,
         skip_lost: bool = False,
         abandoned: Abandoned | None = None,
     ) -> None:
-        self._history = History(store, catalog)
+        self._history = catalog or History(store)
         self._options = ScanOptions(until, tail, ignore_truncation, skip_truncated, skip_lost, abandoned)
         self._skipped: list[LostRecords] = []
         self._cursor = Cursor(checked_start(start))

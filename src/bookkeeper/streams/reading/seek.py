@@ -107,17 +107,15 @@ async def check_retained(
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
     """Return the ledger id recorded for the deleted segment just before a position, or None. The id reveals whether the
     position dates from before the stream was recreated or restored."""
-    if history.catalog is None or not follows_purged_anchor(segments, position):
+    if not follows_purged_anchor(segments, position):
         return None
-    mark = await history.catalog.mark()
+    mark = await history.mark()
     return mark.deleted.tag if mark is not None and mark.deleted.segment == segments[0].number - 1 else None
 
 
 async def _ends_deleted_segment(history: History, position: DLSN) -> bool:
-    if history.catalog is None:
-        return False
-    if (mark := await history.catalog.mark()) is None:
-        await history.catalog.check_identity()  # a rename may have removed the mark since the listing
+    if (mark := await history.mark()) is None:
+        await history.check_identity()  # a rename may have removed the mark since the listing
         return False
     ends = mark.deleted, mark.before, mark.discarded
     return any(DLSN(position.segment, 0, 0) < end <= position for end in ends)
@@ -492,17 +490,16 @@ class RangePlanner:
         self.layout = Layout(_without_absorbed(await gather_bounded(extent, segments, CONCURRENT_LEDGERS)))
 
     async def _list(self, near: DLSN | None, ahead: int) -> tuple[Sequence[SegmentMetadata], Mapping[int, Offloaded]]:
-        store, catalog = self.history.store, self.history.catalog
-        assert catalog is not None
+        store = self.history.store
         live = (await store.load()).segments if near is None else await store.listed(Focus(near.segment, ahead=ahead))
         numbers = None if near is None else await self._window(live, near, ahead)
         if numbers is not None:
             live = [each for each in live if each.number in numbers]
         elif isinstance(live, Window):
             live = (await store.load()).segments
-        copies = {} if self._read_from == "ledger" else await catalog.offloads.load(numbers)
+        copies = {} if self._read_from == "ledger" else await self.history.offloads.load(numbers)
         with suppress(StreamMetadataError):  # being renamed: its segments stay valid until it is gone
-            await catalog.check_identity()
+            await self.history.check_identity()
         self._is_partial = numbers is not None
         return live, copies
 
@@ -549,8 +546,8 @@ class RangePlanner:
 
     async def find_txid(self, txid: int) -> DLSN:
         """Return the position of the first record with at least this transaction id, else the end."""
-        if (copy := self.file_to_search(txid)) is not None and self.history.catalog is not None:
-            return await archive.find_txid(self.history.catalog.runtime, copy, txid) or copy.segment.end
+        if (copy := self.file_to_search(txid)) is not None:
+            return await archive.find_txid(self.history.runtime, copy, txid) or copy.segment.end
         return await _at_txid(self.history, self.layout.segments, txid)
 
     async def resume(self, start: DLSN) -> DLSN:

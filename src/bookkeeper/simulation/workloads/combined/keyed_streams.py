@@ -21,6 +21,7 @@ from ....streams.formats.codec import Compression
 from ....streams.formats.keyed import Codec, KeyedRecord
 from ....streams.namespace import Namespace
 from ....streams.reading.reader import StreamReader
+from ....streams.reading.segment_list import retained
 from ....streams.reading.starts import EARLIEST, SequenceId, StartAt, TxId
 from ....streams.stream import Stream
 from ....streams.topics import Topics
@@ -143,6 +144,10 @@ class KeyedPrograms:
         await asyncio.sleep(rng.random() * 2)
         if (log := self.checker.log(name := self._choose(rng))) is None:
             return
+        if "mergers" in self._programs.configuration.programs and rng.random() < 0.4:
+            with self._reading(log, name):
+                await self._read_planned(namespace_of(self._sim, bk), log, rng.uniform(0.5, 2))
+            return
         starts: list[tuple[StartAt | str, int]] = [(EARLIEST, 0)]
         starts += rng.sample(log.checkpoints, min(2, len(log.checkpoints)))
         if log.completed:
@@ -153,6 +158,22 @@ class KeyedPrograms:
         with suppress(TimeoutError), self._reading(log, name):
             async with asyncio.timeout(rng.uniform(1, 4)):
                 await self._read_from(namespace_of(self._sim, bk), log, start, offset, tail, rng.choice((0, 0.1, 0.4)))
+
+    async def _read_planned(self, namespace: Namespace, log: KeyedLog, delay: float) -> None:
+        """List the completed segments and read them later, as Spark does, when their ledgers may have been replaced."""
+        name, since = log.stream.name, self._now()
+        history = (await Stream.load(namespace.context, name)).history
+        planned = [each for each in retained(await history.segments()) if each.completed]
+        await asyncio.sleep(delay)
+        for segment in planned:
+            records = {
+                member.sequence_id + each.position - 1: KeyedRecord.decode(each.payload)
+                async for member, _, stored in history.entries(segment, segment.first, tail=False)
+                for each in stored.users()
+            }
+            if self.checker.is_current(log, name):
+                offsets = range(segment.sequence_id, segment.sequence_id + segment.records)
+                self.checker.delivered(log, offsets, records, since)
 
     async def _read_from(
         self, namespace: Namespace, log: KeyedLog, start: StartAt | str, offset: int, tail: bool, pause: float
