@@ -26,7 +26,7 @@ from ....streams.reading.starts import EARLIEST, SequenceId, StartAt, TxId
 from ....streams.stream import Stream
 from ....streams.topics import Topics
 from ....streams.topics.errors import TopicNotFoundError
-from ...checkers.compaction import LEDGER_RECORD, LONG_GRACE, CompactionChecker
+from ...checkers.compaction import CLOCK_ERROR, LEDGER_RECORD, LONG_GRACE, CompactionChecker
 from ...checkers.history import Violation
 from ...checkers.keyed_log import KeyedLog
 from ...checkers.records import RecordChecker
@@ -144,9 +144,9 @@ class KeyedPrograms:
         await asyncio.sleep(rng.random() * 2)
         if (log := self.checker.log(name := self._choose(rng))) is None:
             return
-        if "mergers" in self._programs.configuration.programs and rng.random() < 0.4:
+        if "mergers" in self._programs.configuration.programs and len(log.stream.segments) > 2 and rng.random() < 0.6:
             with self._reading(log, name):
-                await self._read_planned(namespace_of(self._sim, bk), log, rng.uniform(0.5, 2))
+                await self._read_planned(namespace_of(self._sim, bk), log, rng.random())
             return
         starts: list[tuple[StartAt | str, int]] = [(EARLIEST, 0)]
         starts += rng.sample(log.checkpoints, min(2, len(log.checkpoints)))
@@ -165,6 +165,11 @@ class KeyedPrograms:
         history = (await Stream.load(namespace.context, name)).history
         planned = [each for each in retained(await history.segments()) if each.completed]
         await asyncio.sleep(delay)
+        with suppress(BookKeeperError):  # other clients seldom replace and delete a ledger within this time
+            await namespace.compact(name)
+            if 0 < self.policy.grace < LONG_GRACE:
+                await asyncio.sleep(self.policy.grace + CLOCK_ERROR)
+                await namespace.compact(name)
         for segment in planned:
             records = {
                 member.sequence_id + each.position - 1: KeyedRecord.decode(each.payload)
