@@ -401,7 +401,7 @@ class Log:
         if self._last_record is None or self._last_record[0] is not self.segments:
             segments, last = self.segments, -1
             with suppress(StreamEmptyError):
-                last = (await last_record(self.stream.segments, self.stream.catalog)).sequence_id
+                last = (await last_record(self.stream.history)).sequence_id
             self._last_record = segments, last
         if (last := self._last_record[1]) >= offset:
             return []  # it has just been appended
