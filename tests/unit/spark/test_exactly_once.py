@@ -7,6 +7,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
+from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.spark.errors import OptionError, SourceChangedError, StreamLossError
 from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.spark.streaming.stream_options import StreamOptions
@@ -359,3 +360,25 @@ async def test_purging_a_partly_read_first_entry_is_reported_as_truncation(names
     await namespace.truncate("a", DLSN(3, 0, 0), delete=True)
     with pytest.raises(StreamLossError, match="first available position is 3/0/0"):
         await planner.latest_offset(end, limited=True)
+
+
+@pytest.mark.parametrize("query", [None, "q"])
+@pytest.mark.parametrize("identity", [{}, {"fingerprint": "one"}], ids=["rows", "input"])
+async def test_a_replay_is_recognised_after_its_segments_were_merged(namespace, query, identity):
+    async def others(*batches):
+        for each in batches:
+            await write(namespace, {"value": pa.array([each])}, sinkId=each, epoch=0)
+
+    await namespace.enable_merging()
+    await others("x")
+    await send(namespace, "ab", "c", query=query, **identity)
+    await others("y", "z")
+    await namespace.set_policy(StreamPolicy(merging=MergingPolicy(min_segments=2, grace=0)), "a")
+    assert (await namespace.compact("a")).deleted
+    merged = (await namespace.info("a")).segments[0]
+    assert merged.number == 1 < 3 < merged.last_number
+    await send(namespace, "ab", "c", query=query, **identity)
+    with pytest.raises(EpochConflictError, match="different"):
+        await send(namespace, "abd", query=query, **dict.fromkeys(identity, "two"))
+    await send(namespace, "d", query=query, epoch=1)
+    assert await letters(namespace) == "xabcyzd"
