@@ -15,6 +15,7 @@ from tests.support.waiting import wait_until
 
 from . import java
 from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
+from .differential.merging import opened_namespace
 from .differential.permitted import PERMITTED
 from .differential.steps import Step, generate
 from .java.server import kafka_server
@@ -32,8 +33,11 @@ def test_the_manual_lists_every_permitted_difference():
 def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
     async def compare(comparison):
         await comparison.prepare()
-        for seed in range(sequences):
-            assert not (report := await comparison.check(seed)), report
+        async with opened_namespace(ours.uri) as namespace:
+            await comparison.merge_in(namespace)
+            for seed in range(sequences):
+                assert not (report := await comparison.check(seed)), report
+        assert comparison.counts["merged segments"]
         assert comparison.counts["ended early"] < sequences / 2
 
     with (

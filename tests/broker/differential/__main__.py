@@ -7,7 +7,7 @@ import logging
 import sys
 import tempfile
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 from bookkeeper.testing import EmbeddedCluster
@@ -16,9 +16,10 @@ from ..java import VERSION
 from ..java.server import kafka_server
 from .acls import acl_comparison
 from .compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
+from .merging import opened_namespace
 
 
-async def compare(comparisons, seeds, shrink):
+async def compare(comparisons, seeds, shrink, uri):
     """Concurrent sequences share the servers' syncs and wake-ups."""
 
     async def work(comparison):
@@ -30,7 +31,10 @@ async def compare(comparisons, seeds, shrink):
             if not (total := sum((each.counts for each in comparisons), Counter()))["agree"] % 100:
                 print(dict(total), flush=True)
 
-    await asyncio.gather(*map(work, comparisons))
+    async with opened_namespace(uri) if uri else nullcontext() as namespace:
+        for comparison in comparisons if uri else ():
+            await comparison.merge_in(namespace)
+        await asyncio.gather(*map(work, comparisons))
     print(dict(counts := sum((each.counts for each in comparisons), Counter())))
     return counts["differ"] > 0
 
@@ -40,7 +44,9 @@ if __name__ == "__main__":
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1000)
     parser.add_argument("--kafka", default=VERSION, help="a release, or HOST:PORT of a server with KAFKA_SETTINGS")
-    parser.add_argument("--broker", help="HOST:PORT of a broker with OUR_SETTINGS; by default one is started")
+    parser.add_argument(
+        "--broker", help="HOST:PORT of a broker with OUR_SETTINGS; by default one is started, which also merges"
+    )
     parser.add_argument("--patience", type=float, default=60, help="seconds for one step")
     parser.add_argument("--concurrent", type=int, default=8, help="sequences that run at once")
     parser.add_argument("--no-shrink", action="store_true")
@@ -50,7 +56,7 @@ if __name__ == "__main__":
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directory, uri = Path(stack.enter_context(tempfile.TemporaryDirectory())), None
         if options.acls:
             servers = acl_comparison(directory, options.kafka, options.patience, options.acls == "allow")
             comparisons = [stack.enter_context(servers)]
@@ -59,8 +65,8 @@ if __name__ == "__main__":
                 kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
             if not (ours := options.broker):
                 cluster = EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)
-                ours = stack.enter_context(cluster).bootstrap_servers
+                ours, uri = stack.enter_context(cluster).bootstrap_servers, cluster.uri
             comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
         gc.freeze()
         seeds = iter(range(options.first, options.first + options.seeds))
-        sys.exit(asyncio.run(compare(comparisons, seeds, not options.no_shrink)))
+        sys.exit(asyncio.run(compare(comparisons, seeds, not options.no_shrink, uri)))

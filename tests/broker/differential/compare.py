@@ -9,6 +9,7 @@ from typing import NamedTuple
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.messages import KEYS, VERSIONS
 
+from .merging import merge_eagerly, with_merges
 from .permitted import permission
 from .session import STORED, Session
 from .steps import Step, generate
@@ -79,13 +80,20 @@ class Comparison:
     def __init__(self, ours, kafka, patience=300):
         self.addresses, self.patience, self.counts = (ours, kafka), patience, Counter()
         self.barrier = f"barrier-{uuid.uuid4()}"
+        self.namespace = None
+
+    async def merge_in(self, namespace):
+        """Add steps that merge segments in our broker's namespace."""
+        await merge_eagerly(namespace)
+        self.namespace = namespace
 
     def sessions(self):
         prefix = uuid.uuid4().hex[:8]
         return [Session(each, prefix, bool(at), self.patience, self.barrier) for at, each in enumerate(self.addresses)]
 
     def generate(self, seed):
-        return generate(seed, self.versions)
+        steps = generate(seed, self.versions)
+        return steps if self.namespace is None else list(with_merges(seed, steps))
 
     async def prepare(self):
         offers = []
@@ -103,6 +111,7 @@ class Comparison:
     async def run(self, steps):
         """Return the first difference that is not permitted, or None."""
         sessions = self.sessions()
+        sessions[0].namespace = self.namespace
         try:
             for step in [*steps, STORED]:
                 results = await asyncio.gather(*(session.run(step) for session in sessions))
@@ -120,6 +129,7 @@ class Comparison:
                     self.counts["ended early"] += 1
                     return None
         finally:
+            self.counts["merged segments"] += sessions[0].merged
             await asyncio.gather(*(session.close() for session in sessions))
 
     def _outdated(self, found):

@@ -15,6 +15,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.messages import KEYS, find_api
 from bookkeeper.simulation.workloads.broker import client
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
+from bookkeeper.streams.stream import Stream
 
 from .steps import LARGE, LONG, TIME, Step
 
@@ -74,6 +75,8 @@ class Session:
         self.values = {"$a": "", "$b": "", "$generation": 1}
         self.joins, self.leader = {}, None
         self.connections, self.main = [], None
+        self.namespace, self.merged = None, 0
+        """Our broker's namespace, if this session merges segments, and the number that it has merged."""
 
     async def connect(self):
         host, port = self.address.split(":")
@@ -245,6 +248,16 @@ class Session:
         await self.configure(name, {"retention.bytes": sum(sizes[-kept:]) - 2000})
         await self.poll(lambda: self.offset(name, 0, -2), lambda start: start >= len(sizes) - kept)
         return await self.read_and_delete(name)
+
+    async def merge(self, _step):
+        """End the open segment of the busiest partition, and merge without compacting."""
+        if self.namespace is not None and await self.offset("@t", 0) > 0:
+            name = self.resolved("@t/0")
+            async with self.namespace.open_writer(name, lock_timeout=None):
+                pass  # the broker completes its segment when it gives up the lock
+            self.merged += (await (await Stream.load(self.namespace.context, name)).compact(None)).merged
+            await self.poll(lambda: self.offset("@t", 0), lambda end: end >= 0)
+        return {}
 
     async def read_and_delete(self, name):
         stored = await self.read(name, 0)
