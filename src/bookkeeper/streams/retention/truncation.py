@@ -301,7 +301,7 @@ class Truncation:
         def stays(segment: SegmentMetadata) -> bool:
             if policy.mode is RetentionMode.EXPLICIT and segment.truncation is not TRUNCATED:
                 return segment.number > before.segment
-            young = policy.max_age is not None and segment.completed_ms >= now_ms - policy.max_age * 1000
+            young = policy.max_age is not None and 0 <= now_ms - segment.completed_ms <= policy.max_age * 1000
             return young or (unread is not None and segment.last_number >= unread.segment)
 
         ahead = 0
