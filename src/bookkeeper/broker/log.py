@@ -40,6 +40,7 @@ from ..streams.internal import (
     epoch_of,
     has_gap,
     last_record,
+    is_same_list,
     omits_older,
     position_of,
     start_offset,
@@ -226,7 +227,7 @@ class Log:
                     self._sizes.changes += 1
                     if self._refreshed is None:
                         await self._update(watched)
-                    elif not watched or watched != self._refreshed or omits_older(watched):
+                    elif not watched or not is_same_list(watched, self._refreshed):
                         await self._update()  # either list may be the newer one
                     self._refreshed = None
 

@@ -370,7 +370,7 @@ class Partition:
 
     async def size(self) -> int:
         """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
-        await self.latest()
+        await self.ready()
         number, size = (0, 0) if self.appender is None else self.appender.written
         completed, newest = await self.log.completed_size()
         return completed + size * (newest < number)

@@ -197,7 +197,8 @@ def _children(path: str, tx: Transaction) -> Listing | None:
     tx.prefetch(Topic.TREE, (record_key(path), counter_key(path)), (_child_range(path),))
     if path != "/" and tx.get(Topic.TREE, record_key(path)) is None:
         return None
-    names = tuple(key.rpartition("/")[2] for key in _keys_below(tx, path, None))
+    start = len(counter_key(path))
+    names = tuple([key[start:] for key in _keys_below(tx, path, None)])
     created, life = _counter(tx, path)
     return Listing(names, 2 * created - len(names), life)
 

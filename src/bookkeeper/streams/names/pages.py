@@ -10,7 +10,8 @@ therefore fails on it, and cannot take the remaining segments for the whole stre
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from ...errors import StreamMetadataError
 from .paths import completed_name
@@ -37,6 +38,7 @@ def is_merged(name: str) -> bool:
     return name.endswith(MERGED_SUFFIX)
 
 
+@lru_cache(maxsize=4096)
 def page_numbers(name: str) -> range:
     """Parse the range of segment numbers from the name of a page, a metadata node that holds several segments. Raises
     `StreamMetadataError`."""
@@ -48,13 +50,16 @@ def page_numbers(name: str) -> range:
 
 def count_segments(names: Sequence[str]) -> int:
     """Count the segments that these metadata node names stand for. A merged segment counts once."""
-    return count_numbers(names) - sum(len(page_numbers(name)) - 1 for name in names if is_merged(name))
+    return len(names) + sum(len(page_numbers(name)) - 1 for name in _pages(names) if not is_merged(name))
 
 
 def count_numbers(names: Sequence[str]) -> int:
     """Count the segment numbers that these metadata node names stand for."""
-    pages = filter(is_page, names) if SUFFIX in "".join(names) else ()  # most lists have none
-    return len(names) + sum(len(page_numbers(name)) - 1 for name in pages)
+    return len(names) + sum(len(page_numbers(name)) - 1 for name in _pages(names))
+
+
+def _pages(names: Sequence[str]) -> Iterable[str]:
+    return filter(is_page, names) if SUFFIX in "".join(names) else ()  # most lists have none
 
 
 def encode_page(records: Sequence[bytes], *, merged: bool = False) -> bytes:

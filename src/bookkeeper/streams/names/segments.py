@@ -79,6 +79,11 @@ CODEC = SegmentCodec(
 )
 
 
+def _differing(names: set[str], others: Sequence[str]) -> int:
+    """Count the names that only one of two listings has."""
+    return len(names) + len(others) - 2 * sum(map(names.__contains__, others))
+
+
 class _Vanished(Exception):
     """A segment's metadata node was deleted between listing and reading it."""
 
@@ -170,6 +175,8 @@ class SegmentList(Generic[S]):
         self._listing = None  # until all is read
         try:
             window = None if focus is None else await self._window(listing.names, focus)
+            if window is not None:
+                window.listing = listing
             found: list[S] | None = window or await self._whole(listing.names)
         except _Vanished:
             found = None
@@ -182,7 +189,7 @@ class SegmentList(Generic[S]):
             return
         names = set(listing.names) if self._known or self._pages else set()
         self._pages = {name: page for name, page in self._pages.items() if name in names}
-        if last is None or last.life != listing.life or len(names ^ set(last.names)) != listing.changes - last.changes:
+        if last is None or last.life != listing.life or _differing(names, last.names) != listing.changes - last.changes:
             self._known.clear()  # a name that both listings have may have been replaced
         for name in [name for name in self._known if name not in names]:
             del self._known[name]

@@ -56,10 +56,18 @@ class Window(list[S]):
         self.at_end = at_end
         self.total = total
         """Segments in the whole list."""
+        self.listing: object = None
+        """The listing that it was taken from, if that alone determines it."""
 
 
 def omits_older(segments: Sequence[Any]) -> bool:
     return isinstance(segments, Window) and not segments.at_start
+
+
+def is_same_list(one: Sequence[Any], other: Sequence[Any]) -> bool:
+    """Return whether two segment lists are equal, including any segments that they omit."""
+    listings = [each.listing for each in (one, other) if isinstance(each, Window)]
+    return one == other and listings[:1] == listings[1:]
 
 
 def omits_newer(segments: Sequence[Any]) -> bool:

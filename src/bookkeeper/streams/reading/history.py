@@ -156,9 +156,11 @@ class History:
         live = await self.store.listed(NEWEST) if newest is None else newest
         if not omits_older(last := await self.sufficient(live, END)):
             return last
+        focus = Focus(0, relist=omits_older(live))  # otherwise the offload index has just been listed
         if omits_older(live):
             live = await self.store.listed(Focus(0, relist=False))
-        first = [each for each in await self.sufficient(live, EARLIEST) if each.last_number < last[0].number]
+        oldest = await self._sufficient(live, focus, lambda _: EARLIEST)
+        first = [each for each in oldest if each.last_number < last[0].number]
         if retained(first) and all(each.sequence_id >= 0 for each in (first[-1], last[0])):
             return [*first, *last]
         return await self.segments()

@@ -67,6 +67,7 @@ class OffloadIndex:
         self._paths = paths
         self._directory = ""
         self._known: dict[int, Offloaded] = {}
+        self._listed: tuple[Sequence[str], Sequence[int]] = (), ()
 
     async def life(self) -> int:
         """Return the stream's unique id, which changes if it is deleted and recreated. Raises `StreamNotFoundError`."""
@@ -91,10 +92,12 @@ class OffloadIndex:
         if directory != self._directory:
             self._directory, self._known = directory, {}
         listing = await self._tree.children(directory, fresh=True)
-        try:
-            return [] if listing is None else sorted(map(int, listing.names))
-        except ValueError as error:
-            raise StreamMetadataError(f"malformed offload record in {directory}: {error}") from None
+        if (names := () if listing is None else listing.names) != self._listed[0]:
+            try:
+                self._listed = names, sorted(map(int, names))
+            except ValueError as error:
+                raise StreamMetadataError(f"malformed offload record in {directory}: {error}") from None
+        return self._listed[1]
 
     async def _span(self, numbers: Sequence[int]) -> range:
         """Return the numbers of the retained copies if they are many and consecutive, else an empty range."""
@@ -124,7 +127,7 @@ class OffloadIndex:
     async def _around(self, live: Sequence[SegmentMetadata], focus: Focus) -> Sequence[SegmentMetadata]:
         """Join the start of a stream's segment list with its copies. If these are many, return only a window around
         `focus`. The result is `live` itself if there is no copy, and otherwise a `Window` unless it has all copies."""
-        numbers = await self._numbers()
+        numbers = await self._numbers() if focus.relist else self._listed[1]
         span = await self._span(numbers)
         if live[0].number - 1 in span and (window := await self._window(live, span, focus)) is not None:
             return window
