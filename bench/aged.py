@@ -1,6 +1,6 @@
 """The CPU time of operations on year-old streams, against the same records in new streams.
 
-    python -m bench.aged [--days 365] [--pairs 7] [--batches 100000]
+    python -m bench.aged [--days 365] [--pairs 5] [--batches 100000]
 
 The states come from the generator in `tests/aged`. Each measurement starts a cluster from one of them, in virtual time
 and in this process, so it includes the in-memory store and the fake bookies, but no process start. Old and new
@@ -131,14 +131,8 @@ def merge_batches(batches: int) -> None:
     print(f"bytes rewritten per byte appended: {sum(size for _, size in rounds) / appended:.2f}")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--days", type=int, default=365, help="the age of the old streams")
-    parser.add_argument("--pairs", type=int, default=7)
-    parser.add_argument("--batches", type=int, default=100_000, help="for the stream that merges")
-    options = parser.parse_args()
-    logging.disable(logging.WARNING)
-    age = Age(options.days, options.days * DAY_MS // BATCH_MS)
+def compare_states(days: int, pairs: int) -> None:
+    age = Age(days, days * DAY_MS // BATCH_MS)
     with TemporaryDirectory() as directory:
         states = []
         for name, each in (("new", replace(age, rolled=False)), ("old", age)):
@@ -147,9 +141,21 @@ def main() -> None:
             print(f"built the {name} state in {time.process_time() - started:.0f} s of CPU time", flush=True)
         print("| Operation | Stream | New, ms | Old, ms | Ratio |\n|---|---|--:|--:|---|")
         for case in CASES:
-            compare(*case, states, options.pairs)
-        compare("Backup of the two merged streams", BACKUP, "", [*map(only_merged, states)], options.pairs)
-    merge_batches(options.batches)
+            compare(*case, states, pairs)
+        compare("Backup of the two merged streams", BACKUP, "", [*map(only_merged, states)], pairs)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser.add_argument("--days", type=int, default=365, help="the age of the old streams; 0 skips the comparison")
+    parser.add_argument("--pairs", type=int, default=5)
+    parser.add_argument("--batches", type=int, default=100_000, help="for the stream that merges; 0 skips it")
+    options = parser.parse_args()
+    logging.disable(logging.WARNING)
+    if options.days:
+        compare_states(options.days, options.pairs)
+    if options.batches:
+        merge_batches(options.batches)
 
 
 if __name__ == "__main__":

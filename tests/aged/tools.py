@@ -63,6 +63,7 @@ COMMAND_ROWS = [
     command("stream purge", "{stream}"),
     command("stream compact", "{stream}", streams=("table/0",)),
     command("stream maintain"),
+    command("stream enable-merging", "--force"),
     command("stream recover", "{stream}", prepare=abandoned),
     command("stream seal", "{stream} --force"),
     command("stream rename", "{stream} renamed", streams=SINKS, grows=RENAMES),
