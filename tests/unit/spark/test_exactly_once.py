@@ -376,7 +376,7 @@ async def test_a_replay_is_recognised_after_its_segments_were_merged(namespace, 
     await namespace.set_policy(StreamPolicy(merging=MergingPolicy(min_segments=2, grace=0)), "a")
     assert (await namespace.compact("a")).deleted
     merged = (await namespace.info("a")).segments[0]
-    assert merged.number == 1 < 3 < merged.last_number
+    assert (merged.number, merged.last_number) == (1, 3)
     await send(namespace, "ab", "c", query=query, **identity)
     with pytest.raises(EpochConflictError, match="different"):
         await send(namespace, "abd", query=query, **dict.fromkeys(identity, "two"))
