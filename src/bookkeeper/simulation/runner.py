@@ -9,10 +9,12 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations, islice
 
+from ..streams.names import windows
 from . import workloads
 from .checkers.history import Violation
 from .workloads.options import Options
@@ -67,7 +69,20 @@ def run_seed(
 def _execute(sim: Simulation, until: float | None = None) -> None:
     sim.world.loop.step_limit, sim.world.loop.steps_per_second = STEP_LIMIT, STEPS_PER_SECOND
     workload = ProductionWorkload if is_production(sim) else workloads.load(sim.options.workload)
-    sim.execute(workload(sim).run, until)
+    with _scaled_windows(sim):
+        sim.execute(workload(sim).run, until)
+
+
+@contextmanager
+def _scaled_windows(sim: Simulation) -> Iterator[None]:
+    """In half of the combined runs, read segment lists in windows although they are as short as simulated ones."""
+    normal = windows.SHORT
+    if sim.options.workload == "combined" and sim.world.rng_for("windows").random() < 0.5:
+        windows.SHORT = 0
+    try:
+        yield
+    finally:
+        windows.SHORT = normal
 
 
 def shrink(seed: int, options: Options, on_step: Callable[[str], None]) -> tuple[Options, Report]:
