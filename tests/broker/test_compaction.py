@@ -27,6 +27,7 @@ from tests.support.waiting import wait_until
 from . import java
 from .differential.compaction import CLEANER, History
 from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison, differences
+from .differential.merging import merge_eagerly, opened_namespace
 from .java.server import kafka_server
 from .kills import COMMAND, Program
 
@@ -56,6 +57,9 @@ def test_compaction_leaves_the_same_records_as_in_kafka(tmp_path):
     async def compare(comparison):
         await comparison.prepare()
         for seed in range(scaled(4, 16)):
+            if seed == scaled(2, 8):
+                async with opened_namespace(ours.uri) as namespace:
+                    await merge_eagerly(namespace)
             sessions = comparison.sessions()
             async with asyncio.timeout(PATIENCE):
                 results = await asyncio.gather(*(History(session, seed).run() for session in sessions))

@@ -1,4 +1,4 @@
-"""Five real clients read logs with gaps, empty ends, truncation and each codec."""
+"""Five real clients read logs with gaps, empty ends, truncation, merged segments and each codec."""
 
 import asyncio
 import random
@@ -8,9 +8,11 @@ import time
 import zlib
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 
 import pytest
 
+import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.testing import EmbeddedCluster
 from tests.chaos.process import PATIENCE, REPOSITORY, Stuck, until
@@ -18,6 +20,7 @@ from tests.support.scale import scaled
 
 from .differential.compaction import CLEANER
 from .differential.compare import SETTINGS
+from .differential.merging import EAGER
 from .differential.session import CODECS
 from .kills import COMMAND, Program
 from .readers import build_readers
@@ -26,12 +29,15 @@ from .readers.logs import (
     Writer,
     write_compacted,
     write_history,
+    write_rolled,
     write_sequence,
     write_truncated,
     write_without_last_record,
 )
 from .readers.tap import Tap
 
+MERGED = "merged", "merged-and-cut", "many-segments", "compacted0-CreateTime", "compacted1-LogAppendTime"
+MERGED += "compacted4-CreateTime", "history1", "history3", "history4", "history6"
 SMALL_FETCH = 1500
 IDLE_SECONDS = 3
 """Fetches are counted for at least this long."""
@@ -117,7 +123,7 @@ class Servers:
         words = "env", *environment, *COMMAND, "broker", "-u", self.uri, *options
         broker = Program(self.directory / f"{name}.log", *words, ready="bootstrap.")
         try:
-            async with asyncio.timeout(2 * PATIENCE):
+            async with asyncio.timeout(3 * PATIENCE):
                 await broker.start()
                 yield
                 await broker.stop()
@@ -138,12 +144,23 @@ class Servers:
                 *(write_history(self.address, seed) for seed in range(scaled(8, 24))),
                 *(write_compacted(self.address, codec, "CreateTime") for codec in range(len(CODECS))),
                 write_compacted(self.address, 1, "LogAppendTime"),
+                *(write_rolled(self.address, prefix) for prefix in ("rolled", "merged", "merged-and-cut")),
             )
             await self.write_plain("stored", 0)
 
     async def write_plain(self, prefix, first_seed):
         sequences = (write_sequence(self.address, first_seed + number) for number in range(scaled(6, 30)))
         await asyncio.gather(write_truncated(self.address, prefix), *sequences)
+
+    async def merge(self, writer):
+        """Merge some logs of each kind, and then move the start of one into a merged segment."""
+        async with bookkeeper.connect(self.uri) as client, bookkeeper.open_namespace("/streams", client=client) as ns:
+            await ns.enable_merging()
+            for name in (f"{prefix}.t/0" for prefix in MERGED):
+                await ns.set_policy(replace(await ns.policy(name), merging=EAGER), name)
+                merged = (await ns.compact(name)).merged
+                assert merged or name.startswith("history"), name  # truncation may have left too few segments
+        await writer.truncate("merged-and-cut.t", 7)
 
     async def logs(self, writer):
         topics = (await writer.call("Metadata", 12, topics=None))["topics"]
@@ -167,10 +184,14 @@ async def test_each_client_gets_every_record_once_and_then_waits_quietly(tmp_pat
         await stack.enter_async_context(servers.broker("serving", {}))  # it compacts nothing, so the logs stay the same
         await servers.write_plain("cached", 100)
         writer = await stack.enter_async_context(Writer(servers.address, "last"))
+        await servers.merge(writer)
         logs = await servers.logs(writer)
         assert set().union(*(log.kinds() for log in logs.values())) == KINDS
 
-        stack.callback((await asyncio.start_server(servers.tap.serve, "127.0.0.1", servers.tap_port)).close)
+        backlog = 1000  # kafka-go opens a connection for each partition at once
+        stack.callback(
+            (await asyncio.start_server(servers.tap.serve, "127.0.0.1", servers.tap_port, backlog=backlog)).close
+        )
         first = {partition: log.start for partition, log in logs.items()}
         later = {partition: resumed_at(rng, log) for partition, log in logs.items()}
         for client, command in commands.items():

@@ -151,6 +151,14 @@ async def write_truncated(address, prefix):
         await writer.expire(Step("Produce", 9, {"sizes": [4000, 20_000, 4000, 20_000], "kept": 2}))
 
 
+async def write_rolled(address, prefix):
+    """Each batch has its own segment and the next codec."""
+    async with Writer(address, prefix) as writer:
+        await writer.create("@t", {"segment.bytes": 1024})
+        for number in range(2 * len(CODECS)):
+            await writer.append("@t", [(1100, b"k"), (30, None), (None, b"k")], codec=number % len(CODECS))
+
+
 async def write_compacted(address, codec, times):
     """Of every batch, only the second record stays."""
     async with Writer(address, f"compacted{codec}-{times}") as writer:
