@@ -17,6 +17,8 @@ class Grows:
     """The most requests that it may make for each segment that it concerns."""
     only: tuple = ()
     """The streams on which its cost grows, if not all."""
+    of: str | None = None
+    """The stream whose segments count, if not the row's."""
     reads_records: bool = False
     """Whether it may read any amount from bookies."""
 

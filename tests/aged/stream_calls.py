@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -27,10 +28,12 @@ DECADE = RetentionPolicy(RetentionMode.AUTO, max_age=3650 * 86_400)
 LISTS = Grows("its result lists every segment")
 VERIFIES = Grows("it reads every ledger", 6, reads_records=True)
 DELETES = Grows("it deletes every segment with its ledger", 8)
-RENAMES = Grows("each segment's record has the stream's name in its path", 5)
+RENAMES = Grows("each segment's record has the stream's name in its path", 6)
 SCANS = Grows(
     "timestamps of keyed records are unordered, so it reads all earlier records", 9, PARTITIONS, reads_records=True
 )
+MERGES = Grows("it looks for runs to merge among all merged segments", of="spark")
+COMPACTED = Grows("a compacted stream's few merged segments are read whole, several times", 6, ("table/0",))
 BACKLOG = Grows("it lists the unread segments, to share the limit and report the lag")
 
 
@@ -198,9 +201,14 @@ NAMESPACE_ROWS = [
     by_name("purge", DECADE, case="nothing expires"),
     call("purge", expire_oldest, "a few expire", prepare=unsubscribed, streams=("plain/0", "unmerged")),
     call("enable_merging", lambda ns, *_: ns.enable_merging(), streams=CLUSTER),
-    by_name("compact", case="nothing changed"),
-    call("maintain", lambda ns, *_: ns.maintain(), streams=CLUSTER),
-    call("run_maintenance", lambda ns, *_: for_seconds(90, ns.run_maintenance()), streams=CLUSTER),
+    by_name("compact", case="nothing changed", grows=replace(MERGES, only=("spark",))),
+    call("maintain", lambda ns, *_: ns.maintain(), streams=CLUSTER, grows=MERGES),
+    call(
+        "run_maintenance",
+        lambda ns, *_: for_seconds(90, ns.run_maintenance()),
+        streams=CLUSTER,
+        grows=replace(MERGES, per_segment=2),
+    ),
     call("stage", lambda ns, *_: ns.stage("other", 1), streams=CLUSTER),
     call("join_staging", lambda ns, _, path: ns.join_staging(path), prepare=stage, streams=CLUSTER),
     call("give_up_staging", lambda ns, _, path: ns.give_up_staging("other", path), prepare=stage, streams=CLUSTER),

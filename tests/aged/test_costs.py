@@ -1,10 +1,8 @@
 """Every operation makes about the same requests on an old cluster as on a young one, unless its row says why not."""
 
-import gc
 import inspect
 import math
 from collections import Counter
-from functools import cache
 
 import pytest
 
@@ -32,33 +30,45 @@ PER_DOUBLING = {"requests": 8, "bytes": 2500}
 """Searches bisect the segment list."""
 READ_AHEAD_BYTES = 1 << 20
 """Merged segments have larger entries, which readers prefetch."""
+MEMBER_BYTES_PER_DAY = 100
+"""The records of merged segments have a table of their members, and an old stream's windows hold more of them."""
 SEGMENT_BYTES = 1000
 """The most metadata that an operation may read per declared request."""
 
 
-@pytest.fixture(scope="module")
-def state_at(tmp_path_factory):
-    @cache
-    def built(age):
-        state = build(age, tmp_path_factory.mktemp("archive"))
-        gc.freeze()
-        with Cluster(state) as cluster:
-            infos = {name: cluster.run(cluster.ns.info(name)) for name in STREAMS}
-        counts = {name: len(info.segments) + len(info.offloaded) for name, info in infos.items()}
-        return state, counts | {"": sum(counts.values())}
-
+def built(age, directories):
+    """Yield an age, its state, and the number of segments by stream."""
+    state = build(age, directories.mktemp("archive"))
+    with Cluster(state) as cluster:
+        infos = {name: cluster.run(cluster.ns.info(name)) for name in STREAMS}
+    counts = {name: len(info.segments) + len(info.offloaded) for name, info in infos.items()}
     with frozen_heap():
-        yield built
+        yield age, state, counts | {"": sum(counts.values())}
 
 
-def check(row, stream, state_at, age):
-    (young, _), (old, segments) = state_at(YOUNG), state_at(age)
+@pytest.fixture(scope="module")
+def young(tmp_path_factory):
+    return build(YOUNG, tmp_path_factory.mktemp("archive"))
+
+
+@pytest.fixture(scope="module")
+def after_days(tmp_path_factory):
+    yield from built(OLDER, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def after_a_year(tmp_path_factory):
+    yield from built(scaled(OLDER, YEAR), tmp_path_factory)
+
+
+def check(row, stream, young, age, old, segments):
     before, after = measure(row, stream, young), measure(row, stream, old)
     doublings = math.log2(age.days / YOUNG.days)
     limits = Counter({kind: before[kind] + SLACK[kind] + PER_DOUBLING[kind] * doublings for kind in SLACK})
     limits["entry_bytes"] = before["entry_bytes"] + READ_AHEAD_BYTES
+    limits["bytes"] += MEMBER_BYTES_PER_DAY * age.days
     if grows := row.growth_on(stream):
-        requests = grows.per_segment * segments[stream]
+        requests = grows.per_segment * segments[grows.of or stream]
         limits.update(requests=requests, bytes=requests * SEGMENT_BYTES, entry_bytes=grows.reads_records and math.inf)
     exceeded = {kind: (before[kind], after[kind]) for kind in limits if after[kind] > limits[kind]}
     assert not exceeded, "the cost grows with history; read a window of the segment list, or declare `Grows`"
@@ -73,14 +83,14 @@ def cases(streams_of):
 
 
 @pytest.mark.parametrize(("row", "stream"), cases(lambda row: row.streams[:1]))
-def test_cost_after_days(row, stream, state_at):
-    check(row, stream, state_at, OLDER)
+def test_cost_after_days(row, stream, young, after_days):
+    check(row, stream, young, *after_days)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("row", "stream"), cases(lambda row: row.streams))
-def test_cost_after_a_year(row, stream, state_at):
-    check(row, stream, state_at, scaled(OLDER, YEAR))
+def test_cost_after_a_year(row, stream, young, after_a_year):
+    check(row, stream, young, *after_a_year)
 
 
 def test_every_operation_has_a_row():

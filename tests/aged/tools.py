@@ -15,7 +15,7 @@ from .broker_apis import topic_of
 from .cluster import NAMESPACE, URI
 from .history import PARTITIONS, SINKS, STREAMS
 from .rows import CLUSTER, Grows, Row
-from .stream_calls import DELETES, LISTS, RENAMES, VERIFIES, abandoned, subscribed
+from .stream_calls import COMPACTED, DELETES, LISTS, MERGES, RENAMES, VERIFIES, abandoned, subscribed
 
 
 def command(name, arguments="", *, stdin=None, codes=(0,), **options):
@@ -54,15 +54,15 @@ COMMAND_ROWS = [
     command("stream append", "{stream} --key k", stdin="value\n", streams=PARTITIONS),
     command("stream append", "{stream}", stdin="value\n", streams=SINKS),
     command("stream read", "{stream} --count 1"),
-    command("stream read", "{stream} --from last:3"),
-    command("stream tail", "{stream} --from last:1 --count 1"),
+    command("stream read", "{stream} --from last:3", grows=COMPACTED),
+    command("stream tail", "{stream} --from last:1 --count 1", grows=COMPACTED),
     command("stream subscribers", "{stream} --lag", prepare=subscribed),
     command("stream verify", "{stream}", grows=VERIFIES),
-    command("stream truncate", "{stream} 2/0/0 --delete"),
+    command("stream truncate", "{stream} 2/0/0 --delete", grows=COMPACTED),
     command("stream policy", "{stream}"),
     command("stream purge", "{stream}"),
     command("stream compact", "{stream}", streams=("table/0",)),
-    command("stream maintain"),
+    command("stream maintain", grows=MERGES),
     command("stream enable-merging", "--force"),
     command("stream recover", "{stream}", prepare=abandoned),
     command("stream seal", "{stream} --force"),
@@ -188,9 +188,9 @@ CONSOLE_ROWS = [
     page("ledgers"),
     page("ledger", id="0"),
     page("streams"),
-    page("stream", name_="{stream}", streams=STREAMS),
-    page("records", "latest", name_="{stream}", streams=STREAMS),
-    page("records", "earliest", name_="{stream}", from_="earliest", streams=STREAMS),
+    page("stream", name_="{stream}", streams=STREAMS, grows=COMPACTED),
+    page("records", "latest", name_="{stream}", streams=STREAMS, grows=COMPACTED),
+    page("records", "earliest", name_="{stream}", from_="earliest", streams=STREAMS, grows=COMPACTED),
     page("topics"),
     page("topic", name_="{topic}", streams=PARTITIONS),
     page("groups"),
