@@ -139,9 +139,7 @@ class Log:
         """The segments with known offsets, including offloaded ones. Of a long list, its ends and what reads need."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
         """The stream's own list of segments, whose ledgers normally exist. Of a long list, only the newest."""
-        self._context = context
-        self._epoch = epoch
-        self._archives = archives
+        self._context, self._epoch, self._archives = context, epoch, archives
         self._on_change = on_change
         self._stream: Stream | None = None
         self._loading = asyncio.Lock()

@@ -115,9 +115,11 @@ class Columns:
         positions["entry"], positions["slot"] = self._written.entry_id, self._records.slots
         text = np.frombuffer(bytearray(base64.b64encode(positions.tobytes())), np.uint8)
         text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
-        plain = buffers.equal_parts(text, self.rows)
-        if self._segment.tag is None:
+        plain, part = buffers.equal_parts(text, self.rows), self._segment
+        if part.tag is None:
             return plain
+        if part.planned is None or part.planned.merged is None:
+            return buffers.join([plain, b"@%d" % part.tag], self.rows)
         tags = buffers.wrap(self._written.ledger_id).cast(pa.string()).view(pa.binary())
         return buffers.join([plain, b"@", tags], self.rows)
 
