@@ -88,11 +88,12 @@ def open_file_index(runtime: Runtime, config: ServerConfiguration, *, inspect: b
     )
     for directory in () if inspect else options.directories:
         files.makedirs(directory)
-    after_java = any(len(mark) <= JAVA_MARK_SIZE for mark in _marks(files, config))
+    marks = _marks(files, config)
+    after_java = any(len(mark) <= JAVA_MARK_SIZE for mark in marks)
     catalog = Catalog(runtime, options.directories, config.pageSize, create=not inspect)
     table = FileTable(runtime, options, catalog)
-    trusted, lost = catalog.existed and not after_java, not catalog.existed and not after_java
-    return FileIndex(table, trust_catalog=trusted, inspect=inspect, reconciled=lost)
+    lost = bool(marks) and not after_java and not catalog.existed  # so the bookie has just called `reconcile`
+    return FileIndex(table, trust_catalog=catalog.existed and not after_java, inspect=inspect, reconciled=lost)
 
 
 def _open_file_limit(config: ServerConfiguration, descriptors: int) -> int:
