@@ -159,6 +159,8 @@ def test_a_stream_merges_by_its_policy_or_by_the_default(stream, namespace):
         stream("append", "a", "--create", lines=line)
     assert "add --merge" in " ".join(stream("policy", "a", "--merge-segments", "2", code=2).output.split())
     assert "already enabled" in " ".join(stream("enable-merging").output.split())
+    assert "omit" in stream("policy", "a", "--no-merge", "--merge-segments", "2", code=2).output
+    assert "--merge-segments" in stream("policy", "a", "--merge", "--merge-segments", "1", code=2).output
     stream("policy", "--default", "--merge", "--merge-segments", "2", "--merge-grace", "0")
     stream("policy", "a", "--no-merge")
     assert "merged" not in stream("maintain").stdout

@@ -24,7 +24,7 @@ from ..output import (
     text_of,
 )
 from ..session import stoppable
-from .common import NamespaceOptions, compaction_json, compaction_text, ledger_text
+from .common import NamespaceOptions, compaction_json, compaction_text, ledger_text, number_text
 
 
 @grouped
@@ -50,7 +50,7 @@ def verify(
             None,
             ["stream", "segment", "ledger", "records", "payload bytes", ""],
             [
-                (name, str(each.segment.number), ledger_text(each.segment), each.records, each.bytes, _state(each))
+                (name, number_text(each.segment), ledger_text(each.segment), each.records, each.bytes, _state(each))
                 for name, segments in found.items()
                 for each in segments
             ],

@@ -81,6 +81,11 @@ def ledger_text(segment: SegmentMetadata) -> str:
     return "" if segment.stored_ledger_id is None else str(segment.stored_ledger_id)
 
 
+def number_text(segment: SegmentMetadata) -> str:
+    """Return a segment's number, or the numbers that a merged one stands for."""
+    return str(segment.number) if segment.merged is None else f"{segment.number} to {segment.last_number}"
+
+
 def compaction_text(done: Compacted) -> str:
     """Summarise a compaction in one line."""
     return (

@@ -22,6 +22,7 @@ from .common import (
     compaction_json,
     compaction_text,
     ledger_text,
+    number_text,
     parse_position,
 )
 from .topic_guards import refuse_partition, refuse_topic
@@ -143,7 +144,7 @@ def _row(segment: SegmentMetadata) -> tuple[object, ...]:
     state = "compacted" if segment.cleaned else "completed" if segment.completed else "being written"
     cut = segment.truncation.name.lower()
     return (
-        str(segment.number) if segment.merged is None else f"{segment.number} to {segment.last_number}",
+        number_text(segment),
         ledger_text(segment),
         state if cut == "active" else f"{state}, {cut}",
         segment.stored_records if segment.completed else "",

@@ -113,10 +113,11 @@ class Changes:
         bool | None, typer.Option("--merge/--no-merge", help="Merge small segments, which Java then cannot read.")
     ] = None
     merge_segment_bytes: Annotated[
-        int | None, size_option("--merge-bytes", help="Size limit of a merged segment. Default: 128MiB.")
+        int | None, size_option("--merge-bytes", help="Size limit of a merged segment; 0 is off. Default: 128MiB.")
     ] = None
     merge_min_segments: Annotated[
-        int | None, typer.Option("--merge-segments", help="Small segments that start a merge. Default: 64.")
+        int | None,
+        typer.Option("--merge-segments", min=2, max=256, help="Small segments that start a merge. Default: 64."),
     ] = None
     merge_grace: Annotated[
         float | None, duration_option("--merge-grace", help="Like --compaction-grace, for other streams.")
@@ -299,7 +300,8 @@ def _changed_merging(own: StreamPolicy, inherited: StreamPolicy, values: Mapping
     if values.get("merge", is_on):
         return replace(current, **{"segment_bytes": current.segment_bytes or MergingPolicy().segment_bytes, **given})
     if given:
-        raise ConfigurationError("merging is off, so its settings have no effect; add --merge")
+        remedy = "omit them" if "merge" in values else "add --merge"
+        raise ConfigurationError(f"merging is off, so its settings have no effect; {remedy}")
     return replace(current, segment_bytes=0)
 
 
