@@ -119,7 +119,9 @@ class PlannedFaults:
                 raise
         except Exception as error:
             stalled = isinstance(error, OSError) and error.strerror == "the disk does not respond"
-            if not (bookie.ending or stalled):
+            failed = tuple(f"{root}/" for root in machine.disk.failed)
+            on_failed_disk = isinstance(error, OSError) and str(error.filename).startswith(failed)
+            if not (bookie.ending or stalled or on_failed_disk):
                 raise
 
     def _metadata_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
