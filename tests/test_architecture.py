@@ -36,14 +36,15 @@ LAYERS: dict[str, int] = {
     "autorecovery": 4,
     "doctor": 4,
     "streams": 4,
-    "admin": 5,
+    "administration": 5,
     "peers": 5,
-    "sync": 5,
     "spark": 5,
-    "console": 6,
-    "broker": 6,
-    "testing": 7,
-    "cli": 7,
+    "admin": 6,
+    "sync": 6,
+    "console": 7,
+    "broker": 7,
+    "testing": 8,
+    "cli": 8,
 }
 """A package imports only from lower layers. The packages of layer 0 may also import each other."""
 
