@@ -24,6 +24,7 @@ from ..errors import BookKeeperError, ConfigurationError
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+    from ..administration.progress import Progress as Report
     from ..runtime import Runtime
 
 T = TypeVar("T")
@@ -194,6 +195,20 @@ def progress_bar() -> Progress:
         transient=True,
         disable=not notes.is_terminal,
     )
+
+
+@contextlib.contextmanager
+def showing_progress() -> Iterator[Callable[[Report], None]]:
+    """Yield a `progress` callback for `Admin`, which draws a bar on a terminal and always prints warnings."""
+    with progress_bar() as bar:
+        task = bar.add_task("starting", total=None)
+
+        def show(report: Report) -> None:
+            bar.update(task, description=report.stage, completed=report.done, total=report.total)
+            if report.warning:
+                print_notice(report.warning)
+
+        yield show
 
 
 @contextlib.contextmanager

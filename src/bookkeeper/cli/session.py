@@ -1,6 +1,7 @@
 """Connects a command to its cluster, and handles the signals that stop it.
 
-A command passes its work to `run_on_cluster`. One that is already on the event loop uses `open_session`.
+A command passes its work to `administer` or `run_on_cluster`. One that is already on the event loop uses
+`open_session`.
 """
 
 from __future__ import annotations
@@ -12,18 +13,22 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import bookkeeper
 
 from ..client.client import BookKeeper
-from ..config import ClientConfiguration, StoreSettings
+from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import MetadataError, NotInitialized
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
 from .output import execute
 from .settings import ClusterOptions
+
+if TYPE_CHECKING:
+    from ..administration.admin import Admin
 
 T = TypeVar("T")
 
@@ -49,7 +54,18 @@ class Session:
 
     runtime: Runtime
     driver: MetadataDriver
+    _uri: str
+    _settings: ServerConfiguration
     _client: BookKeeper | None = None
+
+    @cached_property
+    def admin(self) -> Admin:
+        """The cluster's `Admin`. Operations that contact bookies need `Access.CLIENT` or `Access.ADMIN`."""
+        from ..administration.admin import admin_for
+        from ..administration.context import AdminContext
+
+        timeout = self._settings.client_settings().metadataTimeoutSec
+        return admin_for(AdminContext(self.runtime, self._settings, self._uri, self.driver, timeout, self._client))
 
     @property
     def client(self) -> BookKeeper:
@@ -89,6 +105,16 @@ def run_on_cluster(
     return execute(main)
 
 
+def administer(
+    where: ClusterOptions | Target,
+    work: Callable[[Admin], Awaitable[T]],
+    access: Access = Access.METADATA,
+    **overrides: Any,
+) -> T:
+    """Like `run_on_cluster`, but pass the cluster's `Admin` to `work`."""
+    return run_on_cluster(where, lambda session: work(session.admin), access, **overrides)
+
+
 @contextlib.asynccontextmanager
 async def open_session(
     runtime: Runtime, where: ClusterOptions | Target, access: Access = Access.METADATA, **overrides: Any
@@ -114,7 +140,7 @@ async def open_session(
                 raise MetadataError(f"{where} was replaced while this command ran; nothing was changed")
         elif access is Access.METADATA:
             await require_cluster(driver, uri)
-        yield Session(runtime, driver, client)
+        yield Session(runtime, driver, uri, cluster.settings(**overrides), client)
 
 
 async def require_cluster(driver: MetadataDriver, address: str) -> None:

@@ -1,0 +1,1 @@
+"""Cluster administration: `Admin`, the operations behind the commands, the HTTP routes and the console."""

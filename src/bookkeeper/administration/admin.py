@@ -1,0 +1,124 @@
+"""`Admin`, the entry point for administering a cluster from Python.
+
+    async with bookkeeper.connect_admin("zk://zk1:2181/ledgers") as admin:
+        await admin.repair.pause()
+
+docs/administration.md is its manual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import TracebackType
+from typing import Self
+
+from ..client.arguments import wrong_type
+from ..client.client import BookKeeper, connect
+from ..client.opening import Opening
+from ..config import ServerConfiguration
+from ..metadata import configured_service_uri, open_driver
+from ..runtime import Runtime
+from ..runtime.real import RealRuntime
+from .context import AdminContext, Operations
+
+
+def connect_admin(
+    uri: str | None = None,
+    *,
+    config: ServerConfiguration | None = None,
+    metadata_only: bool = False,
+    runtime: Runtime | None = None,
+) -> Opening[Admin]:
+    """Connect to a cluster as its administrator. Use `async with`, or await the result and call `close` later.
+
+    - `uri`: the metadata service URI. Defaults to `config.metadataServiceUri`.
+    - `config`: the bookies' settings, as from `ServerConfiguration.from_file("bk_server.conf")`. They supply
+      autorecovery's credentials, the placement policy and the disk thresholds.
+    - `metadata_only`: connect only to the metadata store, which need not hold a cluster, as before a restore. A missing
+      SQLite file is created. Operations that contact bookies then raise `IllegalOpError`.
+    - `runtime`: clock, network and disk. Tests pass a simulated one.
+
+    Raises `ConfigurationError` for an invalid URI or setting, and `MetadataStoreError` if the store is unreachable or
+    has no cluster.
+    """
+    settings = config if config is not None else ServerConfiguration.from_mapping({})
+    if not isinstance(settings, ServerConfiguration):
+        wrong_type("config", "a ServerConfiguration", settings)
+
+    async def open_admin() -> Admin:
+        address = uri if uri is not None else configured_service_uri(settings)
+        if metadata_only:
+            context = await _open_store(address, settings, runtime or RealRuntime())
+            admin = admin_for(context)
+            admin._close = context.driver.close
+        else:
+            client = await connect(address, config=settings.system_client_settings(), runtime=runtime)
+            admin = Admin(client, config=settings)
+            admin._close = client.close
+        return admin
+
+    return Opening(open_admin(), "connect_admin")
+
+
+async def _open_store(uri: str, settings: ServerConfiguration, runtime: Runtime) -> AdminContext:
+    driver = open_driver(uri, runtime, settings)
+    context = AdminContext(runtime, settings, uri, driver, settings.client_settings().metadataTimeoutSec)
+    try:
+        async with context.store_timeout():
+            await driver.open(create=True)
+    except BaseException:
+        await driver.close()
+        raise
+    return context
+
+
+class Admin(Operations):
+    """Administers a cluster. Create one with `connect_admin`, or from a connected client.
+
+    Operations return frozen dataclasses and print nothing. Long ones take a `progress` callback, and can be cancelled
+    and run again. Those that destroy data are split into a plan and its application, which checks the plan again.
+
+    Every operation raises `IncorrectParameterError` for an invalid argument, and `MetadataStoreError` if the metadata
+    store fails or does not respond for `metadataTimeoutSec`.
+    """
+
+    def __init__(self, client: BookKeeper, *, config: ServerConfiguration | None = None) -> None:
+        """Use a connected client, which stays the caller's to close. `config` is as for `connect_admin`."""
+        if not isinstance(client, BookKeeper):
+            wrong_type("the client", "a connected BookKeeper", client)
+        shared = client.context
+        settings = config if config is not None else ServerConfiguration.from_mapping({})
+        timeout = shared.config.metadataTimeoutSec
+        self._bind(AdminContext(shared.runtime, settings, client.service_uri, shared.driver.unwrapped, timeout, client))
+
+    def _bind(self, context: AdminContext) -> None:
+        super().__init__(context)
+        self._close: Callable[[], Awaitable[None]] | None = None
+
+    @property
+    def client(self) -> BookKeeper:
+        """The client through which this object reaches the cluster."""
+        return self._context.client
+
+    def __repr__(self) -> str:
+        return f"<Admin of {self._context.uri}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections that `connect_admin` opened. Idempotent."""
+        if self._close is not None:
+            await self._close()
+
+
+def admin_for(context: AdminContext) -> Admin:
+    """Return an `Admin` on existing connections. Without a client, only operations on the metadata store work."""
+    admin = Admin.__new__(Admin)
+    admin._bind(context)
+    return admin
