@@ -163,7 +163,7 @@ class BookieRegistry(Protocol):
     """The bookie's side of registration."""
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
-        """Register a bookie. Raises `AlreadyRegistered` if another session keeps the id for a full session timeout."""
+        """Register a bookie. Raises `AlreadyRegistered` if another session outlives the wait for its expiry."""
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
         """Remove the registration. Does nothing if there is none."""

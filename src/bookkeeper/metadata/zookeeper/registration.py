@@ -5,7 +5,7 @@
 
 A bookie that changes to read-only appears there first and leaves the writable list after that, so it is always in one
 of the two. A node of another session is in the way of a quick restart until that session has timed out: `register`
-waits as long as our own session would live.
+waits twice our own session timeout for that.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ from .session.watching import Pacer, Subscription
 
 log = logging.getLogger(__name__)
 
+WAIT_TIMEOUTS = 2
+"""How many session timeouts another session may take to expire. An ensemble's leader learns of a request up to half a
+tick late, and rounds the expiry up to a whole tick. A tick can be half of the timeout."""
+
 WAIT_MARGIN_SECONDS = 1.0
-"""Added to the wait for another session's end: the server looks for dead sessions once per tick."""
 
 
 class ZooKeeperRegistry:
@@ -105,7 +108,7 @@ class ZooKeeperRegistry:
                 elif self._zk.owns(stat):
                     return
                 elif deadline is None:
-                    deadline = clock() + self._wait + WAIT_MARGIN_SECONDS
+                    deadline = clock() + WAIT_TIMEOUTS * self._wait + WAIT_MARGIN_SECONDS
                     log.info("%s is still owned by session %x; waiting for it to expire", path, stat.ephemeralOwner)
                 elif clock() >= deadline:
                     raise AlreadyRegistered(f"{path} belongs to another live process")

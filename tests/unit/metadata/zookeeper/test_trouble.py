@@ -253,6 +253,15 @@ async def test_a_restarted_bookie_waits_for_its_old_session(cluster: Cluster) ->
     assert (await new.discovery.info(A)) == info(2)
 
 
+async def test_a_restarted_bookie_allows_for_a_session_that_expires_late(cluster: Cluster) -> None:
+    """With the default tick, a session of 10 seconds can last for 13. Here the longer timeout has that effect."""
+    old, new = await cluster.init(zkTimeout=4300), await cluster.open(zkTimeout=3000)
+    await old.registration.register(A, Mode.WRITABLE, info(1))
+    await abandon(old)
+    await new.registration.register(A, Mode.WRITABLE, info(2))
+    assert (await new.discovery.info(A)) == info(2)
+
+
 async def test_a_bookie_id_in_use_elsewhere_is_refused_after_a_session_timeout(cluster: Cluster) -> None:
     first = await cluster.init()
     second = await cluster.open(zkTimeout=500)
