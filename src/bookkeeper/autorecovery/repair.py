@@ -3,7 +3,8 @@
 Theory of operation
 
 - A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`).
-- A target must have room for the copy (`space`). The last copy of an entry may use more of it than others.
+- A target must have room for the copy (`space`). The last copy of an entry may use more of it than others, and
+  only it may go to a bookie that is refilling.
 - Fragments to which something may still be added are not moved: see `worker`.
 - Every running member gets the entries that it lacks in place (`fill_gaps`). The mark cannot say which do: it may name
   a bookie's former id, or only one of several.
@@ -260,7 +261,8 @@ class Repair:
                 log.info("ledger %d has no better placement at present: %s", fragment.ledger_id, error)
                 continue
             new, size = set(ensemble).difference(fragment.ensemble), _replica_size(record, fragment)
-            if lacking := await self._space.lacking(sorted(new), size, self._space.limits.repair):
+            lacking = await self._space.lacking(sorted(new), size, self._space.limits.repair)
+            if lacking := lacking or await self._refilling(sorted(new)):
                 log.info("ledger %d stays misplaced: %s lacks space", fragment.ledger_id, ", ".join(lacking))
                 continue
             try:
@@ -299,19 +301,28 @@ class Repair:
     ) -> dict[int, BookieId]:
         """Pick targets that a copy does not fill beyond `limit`. Raises `NotEnoughBookiesError`, `MetadataError`."""
         crowded: list[BookieId] = []
+        refilling: list[BookieId] = []
         while True:
             try:
-                chosen = pick(self._choice(record, [*excluded, *crowded]))
+                chosen = pick(self._choice(record, [*excluded, *crowded, *refilling]))
             except NotEnoughBookiesError as error:
+                if refilling:
+                    raise NotEnoughBookiesError(f"{', '.join(refilling)} must first refill its own entries") from error
                 if not crowded:
                     raise
                 raise NotEnoughBookiesError(
                     f"the copy would fill {', '.join(crowded)} beyond {limit:.1%}; free space, or add a bookie"
                 ) from error
-            new = [bookie for bookie in chosen.values() if bookie not in (*fragment.ensemble, *crowded)]
-            if not (lacking := await self._space.lacking(new, _replica_size(record, fragment), limit)):
+            new = [bookie for bookie in chosen.values() if bookie not in (*fragment.ensemble, *crowded, *refilling)]
+            lacking = await self._space.lacking(new, _replica_size(record, fragment), limit)
+            waiting = [] if limit > self._space.limits.repair else await self._refilling(new)
+            if not lacking and not waiting:
                 return chosen
             crowded += lacking
+            refilling += waiting
+
+    async def _refilling(self, bookies: Collection[BookieId]) -> list[BookieId]:
+        return [bookie for bookie in bookies if await self.standing.is_refilling(bookie)]
 
     async def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
         """The bad bookies for which the placement policy has a spare with room. Raises `MetadataError`."""

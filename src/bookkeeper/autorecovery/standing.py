@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from ..bookie.repair.status import is_in_first_refill_round
 from ..client.context import ClientContext
 from ..errors import CorruptMetadata, MetadataError, NoSuchBookie
 from ..metadata.api import MetadataDriver, Mode
@@ -29,6 +30,7 @@ class Standing:
         self._writable: frozenset[BookieId] = frozenset()
         self._read_only: frozenset[BookieId] = frozenset()
         self._java: dict[BookieId, bool] = {}
+        self._refilling: dict[BookieId, bool] = {}
 
     async def writable(self) -> frozenset[BookieId]:
         """Return the writable bookies. Raises `MetadataError`."""
@@ -51,6 +53,13 @@ class Standing:
             self._java[bookie] = "ledgerStorage" not in properties
         return self._java[bookie]
 
+    async def is_refilling(self, bookie: BookieId) -> bool:
+        """Whether the bookie was emptied, and still needs its free space for its own data. Raises `MetadataError`."""
+        await self._look()
+        if bookie not in self._refilling:
+            self._refilling[bookie] = await is_in_first_refill_round(self._driver, bookie)
+        return self._refilling[bookie]
+
     def invalidate(self) -> None:
         """Ask the store at the next call."""
         self._seen_at = float("-inf")
@@ -67,4 +76,4 @@ class Standing:
             log.debug("cannot read the bookie groups, so confined ledgers are not repaired: %s", error)
         self._writable = (await self._driver.discovery.list(Mode.WRITABLE)).value
         self._read_only = (await self._driver.discovery.list(Mode.READ_ONLY)).value
-        self._seen_at, self._java = now, {}
+        self._seen_at, self._java, self._refilling = now, {}, {}

@@ -501,7 +501,7 @@ class Bookie:
         if self._stamp is not None:
             await self._stamp.write()
         if await parts.storage.needs_integrity_check():
-            await announce_refill(parts.driver, parts.identity.bookie_id)
+            await announce_refill(parts.driver, parts.identity.bookie_id, first_round=True)
 
     def _start_refill(self, parts: Parts) -> None:
         """Start fetching lost and missed entries in the background."""

@@ -5,6 +5,7 @@ import pytest
 from bookkeeper.autorecovery.blockers import Blockers
 from bookkeeper.autorecovery.daemon import repair_with
 from bookkeeper.autorecovery.priority import MAX_RANKED, Ranking, decode_tiers
+from bookkeeper.bookie.repair.status import announce_refill
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.protocol.messages import AddRequest, BatchReadRequest, ReadRequest
 from tests.support.fake_bookie import CLOSE
@@ -44,6 +45,26 @@ async def test_retry_writes_nothing_while_the_failed_entry_is_unreadable(cluster
     other.ledger(ledger.id).entries[290] = intact
     assert await repair.repair(mover, record.value, damages) == 1
     assert not await repair.damages(await client.get_ledger_metadata(ledger.id), 299, 100)
+
+
+@pytest.mark.parametrize("copies", [2, 3])
+async def test_a_refilling_bookie_takes_only_last_copies_until_its_first_round_ends(cluster, copies):
+    ledger = await make_ledger(cluster, 10, quorums=(copies, copies, 2))
+    await cluster.unregister(ledger.bookies[0])
+    spares = [bookie for bookie in cluster.bookies if bookie not in ledger.bookies]
+    for bookie in spares:
+        bookie.space = (1 << 30, 1 << 29)
+        await announce_refill(cluster.driver, bookie.id, first_round=True)
+    client = await cluster.connect()
+    repair = repair_with(cluster.runtime, ServerConfiguration.from_mapping({}), cluster.driver, client)
+    record = await client.get_ledger_metadata(ledger.id)
+    damages = await repair.damages(record, 9, 0)
+    mover = repair.mover(await cluster.driver.underreplication.acquire(ledger.id))
+    if copies == 3:
+        assert await repair.repair(mover, record, damages) == 0
+        await announce_refill(cluster.driver, spares[0].id)  # some of its ledgers are still incomplete
+        repair.standing.invalidate()
+    assert await repair.repair(mover, record, damages) == 1
 
 
 async def test_small_entries_are_read_in_batches(cluster):
