@@ -70,6 +70,7 @@ SIDE_EFFECTS_ALLOWED = (
     "testing/",
     "security/",
     "metadata/etcd/local_server",
+    "administration/backup/files.py",
 )
 """The runtime, the commands, and drivers that own a thread."""
 
