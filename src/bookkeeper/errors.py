@@ -1,5 +1,9 @@
 """The exceptions of this package. All derive from `BookKeeperError`.
 
+Applications catch families, each of which stands for one cause in every API: `InvalidArgumentError`, `NotFoundError`,
+`AlreadyExistsError`, `MetadataUnavailableError`, `NotEnoughBookiesError` and `UnsafeOperationError`. An error also
+derives from the base class of the layer that raises it:
+
 - `BKError`: client errors, one class per BookKeeper result code, with the ledger, entry and bookie if known. Timeouts
   are also `TimeoutError`, and wrong argument types also `TypeError`.
 - `MetadataError`: errors of a metadata driver.
@@ -19,7 +23,23 @@ class BookKeeperError(Exception):
     """Base class of all errors of this package."""
 
 
-class ConfigurationError(BookKeeperError):
+class InvalidArgumentError(BookKeeperError):
+    """An argument, name or setting is invalid; nothing was changed."""
+
+
+class NotFoundError(BookKeeperError):
+    """A ledger, stream, topic, bookie or other object does not exist."""
+
+
+class BookieNotFoundError(NotFoundError):
+    """The cluster has no such bookie."""
+
+
+class AlreadyExistsError(BookKeeperError):
+    """The ledger, stream, topic or other object to create exists already."""
+
+
+class ConfigurationError(InvalidArgumentError):
     """A setting, address or argument is invalid."""
 
 
@@ -68,7 +88,7 @@ class ClientError(BKError):
     """The request is invalid; nothing was executed."""
 
 
-class IncorrectParameterError(ClientError):
+class IncorrectParameterError(ClientError, InvalidArgumentError):
     """Bad argument; nothing was executed."""
 
     code = -14
@@ -82,6 +102,14 @@ class IllegalOpError(ClientError):
     """The operation is not allowed here."""
 
     code = -100
+
+
+class UnsafeOperationError(IllegalOpError):
+    """The operation could lose data or disturb a running process in the current state; nothing was changed."""
+
+
+class StalePlanError(UnsafeOperationError):
+    """The cluster has changed since the plan was made: make a new plan."""
 
 
 class WrongLoopError(IllegalOpError, RuntimeError):
@@ -110,13 +138,13 @@ class LedgerFencedError(LedgerStateError):
     code = -101
 
 
-class LedgerExistError(LedgerStateError):
+class LedgerExistError(LedgerStateError, AlreadyExistsError):
     """A ledger with this id exists already."""
 
     code = -20
 
 
-class NoSuchLedgerError(LedgerStateError):
+class NoSuchLedgerError(LedgerStateError, NotFoundError):
     """There is no such ledger.
 
     Raised directly if a bookie lacks the ledger, and as `NoSuchLedgerOnMetadataError` if the metadata store does.
@@ -227,7 +255,7 @@ class DigestMismatchError(BookieRequestError):
     code = -5
 
 
-class NoSuchEntryError(BookieRequestError):
+class NoSuchEntryError(BookieRequestError, NotFoundError):
     """The entry does not exist."""
 
     code = -13
@@ -249,7 +277,11 @@ class MetadataStoreError(BKError):
     """The metadata store failed a request."""
 
 
-class ZKError(MetadataStoreError):
+class MetadataUnavailableError(MetadataStoreError):
+    """The metadata store is unreachable or has ended the session. A change may have been applied."""
+
+
+class ZKError(MetadataUnavailableError):
     """The metadata store could not be reached or failed."""
 
     code = -9
@@ -363,30 +395,33 @@ class MetadataError(BookKeeperError):
     """Base class of metadata driver errors."""
 
 
-class ServiceUnavailable(MetadataError):
-    """The store is unreachable. If `maybe_applied` is set, the change may have been applied."""
+class ServiceUnavailable(MetadataError, ZKError):
+    """The store is unreachable. If `maybe_applied` is set, the change may have been applied.
+
+    This and `SessionLost` are the only driver errors that `except BKError` also catches.
+    """
 
     def __init__(self, message: str, *, maybe_applied: bool = False) -> None:
         super().__init__(message)
         self.maybe_applied = maybe_applied
 
 
-class StoreTimeout(ServiceUnavailable, TimeoutError):
+class StoreTimeout(ServiceUnavailable, MetadataTimeoutError):
     """The store did not respond within `metadataTimeoutSec`."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, maybe_applied=True)
 
 
-class SessionLost(MetadataError):
+class SessionLost(MetadataError, ZKError):
     """The session that the operation belongs to has ended."""
 
 
-class NoSuchLedger(MetadataError):
+class NoSuchLedger(MetadataError, NotFoundError):
     """The store has no record of this ledger."""
 
 
-class LedgerExists(MetadataError):
+class LedgerExists(MetadataError, AlreadyExistsError):
     """The store has a record of this ledger already."""
 
 
@@ -434,15 +469,15 @@ class LedgerIdOverflow(MetadataError):
     """The id space of the layout is used up."""
 
 
-class NoSuchBookie(MetadataError):
+class NoSuchBookie(MetadataError, NotFoundError):
     """The bookie is not registered, or published no address."""
 
 
-class CookieExists(MetadataError):
+class CookieExists(MetadataError, AlreadyExistsError):
     """The bookie has a cookie already."""
 
 
-class CookieNotFound(MetadataError):
+class CookieNotFound(MetadataError, NotFoundError):
     """The bookie has no cookie."""
 
 
@@ -454,11 +489,11 @@ class AlreadyRegistered(MetadataError):
     """Another live session holds this bookie id."""
 
 
-class NotInitialized(MetadataError):
+class NotInitialized(MetadataError, NotFoundError):
     """There is no cluster at this root: run `bookkeeper shell initnewcluster`."""
 
 
-class LayoutExists(MetadataError):
+class LayoutExists(MetadataError, AlreadyExistsError):
     """The cluster has a layout already."""
 
 
@@ -550,19 +585,19 @@ class StreamError(BookKeeperError):
     code: ClassVar[int] = -1
 
 
-class InvalidStreamNameError(StreamError):
+class InvalidStreamNameError(StreamError, InvalidArgumentError):
     """The stream name is invalid."""
 
     code = 602
 
 
-class StreamNotFoundError(StreamError):
+class StreamNotFoundError(StreamError, NotFoundError):
     """There is no such stream."""
 
     code = 510
 
 
-class StreamExistsError(StreamError):
+class StreamExistsError(StreamError, AlreadyExistsError):
     """A stream with this name already exists."""
 
     code = 522
@@ -574,11 +609,11 @@ class StreamMetadataError(StreamError):
     code = 506
 
 
-class NamespaceNotBoundError(StreamMetadataError):
+class NamespaceNotBoundError(StreamMetadataError, NotFoundError):
     """No namespace is bound at this address."""
 
 
-class NamespaceExistsError(StreamError):
+class NamespaceExistsError(StreamError, AlreadyExistsError):
     """There is a namespace at this address already."""
 
 

@@ -55,7 +55,7 @@ async def test_each_side_continues_the_others_stream(server, tmp_path):
                 assert [each.payload for each in (await java.read(name)).records] == [b"from Java", b"from Python"]
                 assert (await ours.first(name)).payload == b"from Java"
             ledgers = [f"/ledgers/00/0000/L{each.ledger_id:04d}" for each in (await ours.info("ours")).segments]
-            kazoo = ours.client.context.driver._driver.zk._kazoo
+            kazoo = ours.client.context.driver.unwrapped.zk._kazoo
             for paths, others_read in ((["/streams/ours", "/streams/theirs"], True), (ledgers, False)):
                 acls = [(await asyncio.to_thread(kazoo.get_acls, path))[0] for path in paths]
                 first, second = ({(*entry.id, entry.perms) for entry in acl} for acl in acls)

@@ -259,7 +259,8 @@ class ClientStore:
     """The parts of a metadata driver that a client uses, with timeouts."""
 
     def __init__(self, driver: MetadataDriver, owner_loop: OwnerLoop, name: str, seconds: float) -> None:
-        self._driver = driver
+        self.unwrapped = driver
+        """The driver itself, without timeouts. `Admin` needs its other parts."""
         self._calls = Calls(owner_loop, name, seconds)
         self.ledgers: LedgerStore = StoreLedgers(driver.ledgers, self._calls)
         self.ids: LedgerIdAllocator = StoreIds(driver.ids, self._calls)
@@ -268,23 +269,23 @@ class ClientStore:
         self.underreplication: Marks = StoreMarks(driver, self._calls)
 
     async def open(self) -> None:
-        await self._calls.make(self._driver.open(), "connecting")
+        await self._calls.make(self.unwrapped.open(), "connecting")
 
     async def instance_id(self) -> str | None:
         """Read the cluster's current instance id from the metadata store."""
-        return await self._calls.make(self._driver.admin.instance_id(), "reading the instance id")
+        return await self._calls.make(self.unwrapped.admin.instance_id(), "reading the instance id")
 
     async def cluster_directory(self) -> str:
         """Return the metadata store directory for this cluster's status records, such as the bookies' disk reports."""
-        return await self._calls.make(cluster_directory(self._driver), "reading the instance id")
+        return await self._calls.make(cluster_directory(self.unwrapped), "reading the instance id")
 
     async def next_ledger_id(self) -> int:
-        return await self._calls.make(self._driver.restores.next_id(), "reading the ledger id counter")
+        return await self._calls.make(self.unwrapped.restores.next_id(), "reading the ledger id counter")
 
     async def gc_suspended(self) -> bool:
         """Whether the bookies' garbage collection is suspended because the metadata store was restored from a
         backup."""
-        records = RestoreRecords(self._driver, await self.instance_id())
+        records = RestoreRecords(self.unwrapped, await self.instance_id())
         return await self._calls.make(records.hold(), "checking for a restore") is not None
 
     def end_calls(self) -> None:
@@ -293,11 +294,11 @@ class ClientStore:
 
     async def close(self) -> None:
         """End the session. Idempotent."""
-        await self._driver.close()
+        await self.unwrapped.close()
 
     async def is_available(self) -> bool:
         """Whether the store responds."""
         try:
-            return await self._calls.make(self._driver.is_available(), "checking availability")
+            return await self._calls.make(self.unwrapped.is_available(), "checking availability")
         except StoreTimeout:
             return False

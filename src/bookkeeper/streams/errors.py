@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..errors import StreamError, StreamStateError
+from ..errors import InvalidArgumentError, StreamError, StreamStateError
 
 
 class UnsupportedVersionError(StreamError):
@@ -39,7 +39,7 @@ def lost_segment(number: int, ledger_id: int) -> LostSegmentError:
     )
 
 
-class RecordTooLargeError(StreamError):
+class RecordTooLargeError(StreamError, InvalidArgumentError):
     """A record does not fit into an entry."""
 
     code = 413

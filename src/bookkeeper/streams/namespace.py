@@ -33,8 +33,6 @@ from ..errors import (
     IncorrectParameterError,
     LockError,
     MetadataStoreError,
-    ServiceUnavailable,
-    SessionLost,
     StreamNotFoundError,
 )
 from ..metadata.tree import RecordTree
@@ -495,7 +493,7 @@ class Namespace:
         while True:
             try:
                 return await opened()
-            except (LockError, ServiceUnavailable, SessionLost, MetadataStoreError) as error:
+            except (LockError, MetadataStoreError) as error:
                 if lock_timeout is not None or self._closed:
                     raise
                 self.context.ledgers.check_open()

@@ -28,8 +28,6 @@ from ..errors import (
     LockError,
     NotEnoughBookiesError,
     NotOwnerError,
-    ServiceUnavailable,
-    SessionLost,
     StreamError,
     StreamStateError,
 )
@@ -432,4 +430,4 @@ def _is_transient(error: BookKeeperError) -> bool:
     the writer's own delayed metadata update can cause without another writer taking over."""
     if isinstance(error, ClientClosedError | ClientError | AccessError):
         return False
-    return isinstance(error, BKError | TransmitError | NotOwnerError | LockError | ServiceUnavailable | SessionLost)
+    return isinstance(error, BKError | TransmitError | NotOwnerError | LockError)

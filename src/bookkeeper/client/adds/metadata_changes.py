@@ -12,6 +12,7 @@ import logging
 from ...errors import (
     BKError,
     BookKeeperError,
+    MetadataError,
     MetadataVersionError,
     NotEnoughBookiesError,
     UnexpectedError,
@@ -121,9 +122,9 @@ async def close_metadata(
         return await update_ledger(
             store, ledger.id, ledger.versioned_metadata, needed, lambda metadata: metadata.close(last_entry_id, length)
         )
-    except BKError as error:
-        return error
     except BookKeeperError as error:
+        if isinstance(error, BKError) and not isinstance(error, MetadataError):
+            return error
         return from_metadata_error(error, ledger.id)
     except Exception as error:
         log.exception("closing ledger %d: unexpected error", ledger.id)

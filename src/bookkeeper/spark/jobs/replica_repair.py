@@ -211,6 +211,8 @@ class _LedgerRepair:
             await self._repairs.repair.locked(ledger_id, self._repair_all)
         except (LockHeld, LockLostError):
             return self._unfinished("locked", "another process is repairing the ledger")
+        except MetadataError:
+            raise
         except (BKError, CopyMissingError) as error:
             return self._unfinished("failed", str(error))
         if all(row[5] in RESOLVED for row in self.rows):
@@ -257,7 +259,7 @@ class _LedgerRepair:
         index = fragment.ensemble.index(finding.bookie)
         try:
             await self._copy_readable(finding, partial(self._repairs.repair.mend, metadata, fragment, index))
-        except ReadError:
+        except (ReadError, MetadataError):
             raise
         except BKError:
             if not fragment.settled:

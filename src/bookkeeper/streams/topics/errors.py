@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-from ...errors import StreamError
+from ...errors import AlreadyExistsError, InvalidArgumentError, NotFoundError, StreamError
 
 
 class TopicError(StreamError):
     """Base class of topic errors."""
 
 
-class TopicNotFoundError(TopicError):
+class TopicNotFoundError(TopicError, NotFoundError):
     """The topic does not exist."""
 
 
-class GroupNotFoundError(TopicError):
+class GroupNotFoundError(TopicError, NotFoundError):
     """The consumer group does not exist."""
 
 
-class TopicExistsError(TopicError):
+class TopicExistsError(TopicError, AlreadyExistsError):
     """A topic or stream of this name exists, or is still being deleted."""
 
 
-class InvalidTopicError(TopicError):
+class InvalidTopicError(TopicError, InvalidArgumentError):
     """The topic name is invalid or reserved."""
 
 
-class InvalidPartitionsError(TopicError):
+class InvalidPartitionsError(TopicError, InvalidArgumentError):
     """The topic cannot have this number of partitions."""
 
 
-class InvalidTopicConfigError(TopicError):
+class InvalidTopicConfigError(TopicError, InvalidArgumentError):
     """A topic configuration has an unknown name or an invalid value."""
 
 
