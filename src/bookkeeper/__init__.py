@@ -1,8 +1,10 @@
 """A replicated, durable, append-only ledger store: Apache BookKeeper's protocol and formats, in Python.
 
-Start with `connect` for ledgers or `open_namespace` for streams. `bookkeeper.sync` has blocking equivalents. Public
-names are imported on first use.
+Start with `open_namespace` for streams, `connect` for ledgers or `connect_admin` for administration.
+`bookkeeper.sync` has blocking equivalents. Public names other than the basic errors are imported on first use.
 """
+
+# ruff: noqa: I001
 
 from __future__ import annotations
 
@@ -10,385 +12,220 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from . import compiled as _compiled
+from .errors import (
+    AccessError as AccessError,
+    AddEntryQuorumTimeoutError as AddEntryQuorumTimeoutError,
+    AlreadyExistsError as AlreadyExistsError,
+    BKError as BKError,
+    BackpressureError as BackpressureError,
+    BookKeeperError as BookKeeperError,
+    BookieNotFoundError as BookieNotFoundError,
+    BookieRequestError as BookieRequestError,
+    BookieUnavailableError as BookieUnavailableError,
+    ClientClosedError as ClientClosedError,
+    ClientError as ClientError,
+    ConfigurationError as ConfigurationError,
+    DataUnknownError as DataUnknownError,
+    DigestMismatchError as DigestMismatchError,
+    DigestNotInitializedError as DigestNotInitializedError,
+    DuplicateEntryIdError as DuplicateEntryIdError,
+    IllegalOpError as IllegalOpError,
+    IncorrectParameterError as IncorrectParameterError,
+    InvalidArgumentError as InvalidArgumentError,
+    InvalidStreamNameError as InvalidStreamNameError,
+    LedgerClosedError as LedgerClosedError,
+    LedgerExistError as LedgerExistError,
+    LedgerFencedError as LedgerFencedError,
+    LedgerIdOverflowError as LedgerIdOverflowError,
+    LedgerRecoveryError as LedgerRecoveryError,
+    LedgerStateError as LedgerStateError,
+    LockError as LockError,
+    MetaStoreError as MetaStoreError,
+    MetadataError as MetadataError,
+    MetadataSerializationError as MetadataSerializationError,
+    MetadataStoreError as MetadataStoreError,
+    MetadataTimeoutError as MetadataTimeoutError,
+    MetadataUnavailableError as MetadataUnavailableError,
+    MetadataVersionError as MetadataVersionError,
+    NamespaceExistsError as NamespaceExistsError,
+    NamespaceNotBoundError as NamespaceNotBoundError,
+    NamespaceNotEmptyError as NamespaceNotEmptyError,
+    NoBookieAvailableError as NoBookieAvailableError,
+    NoSuchEntryError as NoSuchEntryError,
+    NoSuchLedgerError as NoSuchLedgerError,
+    NoSuchLedgerOnMetadataError as NoSuchLedgerOnMetadataError,
+    NotEnoughBookiesError as NotEnoughBookiesError,
+    NotFoundError as NotFoundError,
+    NotOwnerError as NotOwnerError,
+    OperationInterruptedError as OperationInterruptedError,
+    ProtocolError as ProtocolError,
+    ProtocolVersionError as ProtocolVersionError,
+    QuorumError as QuorumError,
+    ReadError as ReadError,
+    RecordTooLarge as RecordTooLarge,
+    ReplicationError as ReplicationError,
+    RequestTimeoutError as RequestTimeoutError,
+    SecurityError as SecurityError,
+    ServiceUnavailable as ServiceUnavailable,
+    StalePlanError as StalePlanError,
+    StreamConflictError as StreamConflictError,
+    StreamError as StreamError,
+    StreamExistsError as StreamExistsError,
+    StreamMetadataError as StreamMetadataError,
+    StreamNotFoundError as StreamNotFoundError,
+    StreamStateError as StreamStateError,
+    TooManyRequestsError as TooManyRequestsError,
+    UnauthorizedError as UnauthorizedError,
+    UnclosedFragmentError as UnclosedFragmentError,
+    UnexpectedError as UnexpectedError,
+    UnsafeOperationError as UnsafeOperationError,
+    Unsupported as Unsupported,
+    WriteError as WriteError,
+    WriteOnReadOnlyError as WriteOnReadOnlyError,
+    WrongLoopError as WrongLoopError,
+    WrongTypeError as WrongTypeError,
+    ZKError as ZKError,
+)
 
 if TYPE_CHECKING:
-    from .client.client import BookieInfo, BookKeeper, connect
-    from .client.entry import LastConfirmedAndEntry, LedgerEntry
-    from .client.opening import Opening
-    from .client.placement.groups import BookieGroups
-    from .client.reader import LedgerReader
-    from .client.writer import LedgerAdvWriter, LedgerWriter
-    from .config import ClientConfiguration, ServerConfiguration
-    from .errors import (
-        AccessError,
-        AddEntryQuorumTimeoutError,
-        BackpressureError,
-        BKError,
-        BookieRequestError,
-        BookieUnavailableError,
-        BookKeeperError,
-        ClientClosedError,
-        ClientError,
-        ConfigurationError,
-        DataUnknownError,
-        DigestMismatchError,
-        DigestNotInitializedError,
-        DuplicateEntryIdError,
-        IllegalOpError,
-        IncorrectParameterError,
-        InvalidStreamNameError,
-        LedgerClosedError,
-        LedgerExistError,
-        LedgerFencedError,
-        LedgerIdOverflowError,
-        LedgerRecoveryError,
-        LedgerStateError,
-        LockError,
-        MetadataSerializationError,
-        MetadataStoreError,
-        MetadataTimeoutError,
-        MetadataVersionError,
-        MetaStoreError,
-        NamespaceExistsError,
-        NamespaceNotBoundError,
-        NoBookieAvailableError,
-        NoSuchEntryError,
-        NoSuchLedgerError,
-        NoSuchLedgerOnMetadataError,
-        NotEnoughBookiesError,
-        NotOwnerError,
-        OperationInterruptedError,
-        ProtocolError,
-        ProtocolVersionError,
-        QuorumError,
-        ReadError,
-        ReplicationError,
-        RequestTimeoutError,
-        SecurityError,
-        StreamError,
-        StreamExistsError,
-        StreamMetadataError,
-        StreamNotFoundError,
-        StreamStateError,
-        TooManyRequestsError,
-        UnauthorizedError,
-        UnclosedFragmentError,
-        UnexpectedError,
-        WriteError,
-        WriteOnReadOnlyError,
-        WrongLoopError,
-        WrongTypeError,
-        ZKError,
-    )
-    from .metadata.ledger_metadata import LedgerMetadata
-    from .streams.archive import ArchiveError
-    from .streams.compaction.compactor import Compacted
-    from .streams.compaction_policy import CompactionPolicy, MergingPolicy
+    from .administration.admin import Admin as Admin, connect_admin as connect_admin
+    from .administration.progress import Progress as Progress
+    from .client.client import BookKeeper as BookKeeper, BookieInfo as BookieInfo, connect as connect
+    from .client.entry import LastConfirmedAndEntry as LastConfirmedAndEntry, LedgerEntry as LedgerEntry
+    from .client.opening import Opening as Opening
+    from .client.placement.groups import BookieGroups as BookieGroups
+    from .client.reader import LedgerReader as LedgerReader
+    from .client.writer import LedgerAdvWriter as LedgerAdvWriter, LedgerWriter as LedgerWriter
+    from .config import ClientConfiguration as ClientConfiguration, ServerConfiguration as ServerConfiguration
+    from .metadata.ledger_metadata import LedgerMetadata as LedgerMetadata
+    from .spark.errors import ExportError as ExportError, JobError as JobError, OptionError as OptionError
+    from .streams.archive import ArchiveError as ArchiveError
+    from .streams.compaction.compactor import Compacted as Compacted
+    from .streams.compaction_policy import CompactionPolicy as CompactionPolicy, MergingPolicy as MergingPolicy
     from .streams.errors import (
-        CorruptEntryError,
-        EndOfStreamError,
-        EpochConflictError,
-        IdleReaderError,
-        RecordTooLargeError,
-        SchemaError,
-        SegmentLimitError,
-        StagingLostError,
-        StalePositionError,
-        StreamClosedError,
-        StreamEmptyError,
-        TransmitError,
-        TruncatedError,
-        TxidOrderError,
+        CorruptEntryError as CorruptEntryError,
+        EndOfStreamError as EndOfStreamError,
+        EpochConflictError as EpochConflictError,
+        IdleReaderError as IdleReaderError,
+        RecordTooLargeError as RecordTooLargeError,
+        SchemaError as SchemaError,
+        SegmentFormatError as SegmentFormatError,
+        SegmentLimitError as SegmentLimitError,
+        StagingLostError as StagingLostError,
+        StalePositionError as StalePositionError,
+        StreamClosedError as StreamClosedError,
+        StreamEmptyError as StreamEmptyError,
+        TransmitError as TransmitError,
+        TruncatedError as TruncatedError,
+        TxidOrderError as TxidOrderError,
     )
-    from .streams.formats.codec import Compression
-    from .streams.formats.keyed import Codec, KeyedRecord
-    from .streams.ledgers import Replication
-    from .streams.maintenance import Maintained
-    from .streams.namespace import Namespace, Position, StreamInfo
-    from .streams.opening import open_namespace
-    from .streams.orphans import Orphans
-    from .streams.policy import Visibility, WritePolicy
-    from .streams.publishing.collecting import Collected
-    from .streams.publishing.drafts import SegmentDraft
-    from .streams.publishing.marker import PublishKey
-    from .streams.publishing.publisher import Published
-    from .streams.publishing.staged import StagedSegment, Staging
-    from .streams.reading.lost import LostRecords
-    from .streams.reading.reader import StreamReader
-    from .streams.reading.records import Record
-    from .streams.reading.starts import EARLIEST, LATEST, SequenceId, TxId
-    from .streams.reading.subscriptions import Subscriptions
-    from .streams.reading.verify import CheckedSegment
-    from .streams.retention.choice import RetentionMode, RetentionPolicy
-    from .streams.retention.policies import StreamPolicy
-    from .streams.retention.truncation import Retained
-    from .streams.rows.schema import StreamSchema
-    from .streams.writer import StreamWriter
-    from .types import BookieId, DigestType, LedgerState, WriteFlag
-    from .version import __version__
+    from .streams.formats.codec import Compression as Compression
+    from .streams.formats.keyed import Codec as Codec, KeyedRecord as KeyedRecord
+    from .streams.ledgers import Replication as Replication
+    from .streams.maintenance import Maintained as Maintained
+    from .streams.namespace import Namespace as Namespace, Position as Position, StreamInfo as StreamInfo
+    from .streams.opening import open_namespace as open_namespace
+    from .streams.orphans import Orphans as Orphans
+    from .streams.policy import Visibility as Visibility, WritePolicy as WritePolicy
+    from .streams.publishing.collecting import Collected as Collected
+    from .streams.publishing.drafts import SegmentDraft as SegmentDraft
+    from .streams.publishing.marker import PublishKey as PublishKey
+    from .streams.publishing.publisher import Published as Published
+    from .streams.publishing.staged import StagedSegment as StagedSegment, Staging as Staging
+    from .streams.reading.lost import LostRecords as LostRecords
+    from .streams.reading.reader import StreamReader as StreamReader
+    from .streams.reading.records import Record as Record
+    from .streams.reading.starts import EARLIEST as EARLIEST, LATEST as LATEST, SequenceId as SequenceId, TxId as TxId
+    from .streams.reading.subscriptions import Subscriptions as Subscriptions
+    from .streams.reading.verify import CheckedSegment as CheckedSegment
+    from .streams.retention.choice import RetentionMode as RetentionMode, RetentionPolicy as RetentionPolicy
+    from .streams.retention.policies import StreamPolicy as StreamPolicy
+    from .streams.retention.truncation import Retained as Retained
+    from .streams.rows.schema import StreamSchema as StreamSchema
+    from .streams.topics.acls import InvalidAclError as InvalidAclError
+    from .streams.topics.errors import (
+        GroupNotFoundError as GroupNotFoundError,
+        InvalidPartitionsError as InvalidPartitionsError,
+        InvalidTopicConfigError as InvalidTopicConfigError,
+        InvalidTopicError as InvalidTopicError,
+        OldBrokerError as OldBrokerError,
+        TopicError as TopicError,
+        TopicExistsError as TopicExistsError,
+        TopicLimitError as TopicLimitError,
+        TopicNotFoundError as TopicNotFoundError,
+    )
+    from .streams.writer import StreamWriter as StreamWriter
+    from .types import (
+        BookieId as BookieId,
+        DigestType as DigestType,
+        LedgerState as LedgerState,
+        WriteFlag as WriteFlag,
+    )
+    from .version import __version__ as __version__
 
 _compiled.activate()
 
-_PUBLIC = {
-    "client.client": ("BookKeeper", "BookieInfo", "connect"),
-    "client.placement.groups": ("BookieGroups",),
-    "client.opening": ("Opening",),
-    "client.entry": ("LastConfirmedAndEntry", "LedgerEntry"),
-    "client.reader": ("LedgerReader",),
-    "client.writer": ("LedgerAdvWriter", "LedgerWriter"),
-    "config": ("ClientConfiguration", "ServerConfiguration"),
-    "errors": (
-        "AccessError",
-        "AddEntryQuorumTimeoutError",
-        "BKError",
-        "BackpressureError",
-        "BookKeeperError",
-        "BookieRequestError",
-        "BookieUnavailableError",
-        "ClientClosedError",
-        "ClientError",
-        "ConfigurationError",
-        "DataUnknownError",
-        "DigestMismatchError",
-        "DigestNotInitializedError",
-        "DuplicateEntryIdError",
-        "IllegalOpError",
-        "IncorrectParameterError",
-        "InvalidStreamNameError",
-        "LedgerClosedError",
-        "LedgerExistError",
-        "LedgerFencedError",
-        "LedgerIdOverflowError",
-        "LedgerRecoveryError",
-        "LedgerStateError",
-        "LockError",
-        "MetaStoreError",
-        "MetadataSerializationError",
-        "MetadataStoreError",
-        "MetadataTimeoutError",
-        "MetadataVersionError",
-        "NamespaceExistsError",
-        "NamespaceNotBoundError",
-        "NoBookieAvailableError",
-        "NoSuchEntryError",
-        "NoSuchLedgerError",
-        "NoSuchLedgerOnMetadataError",
-        "NotEnoughBookiesError",
-        "NotOwnerError",
-        "OperationInterruptedError",
-        "ProtocolError",
-        "ProtocolVersionError",
-        "QuorumError",
-        "ReadError",
-        "ReplicationError",
-        "RequestTimeoutError",
-        "SecurityError",
-        "StreamError",
-        "StreamExistsError",
-        "StreamMetadataError",
-        "StreamNotFoundError",
-        "StreamStateError",
-        "TooManyRequestsError",
-        "UnauthorizedError",
-        "UnclosedFragmentError",
-        "UnexpectedError",
-        "WriteError",
-        "WriteOnReadOnlyError",
-        "WrongLoopError",
-        "WrongTypeError",
-        "ZKError",
-    ),
-    "metadata.ledger_metadata": ("LedgerMetadata",),
-    "streams.archive": ("ArchiveError",),
+_LAZY = {
+    "administration.admin": "Admin connect_admin",
+    "administration.progress": "Progress",
+    "client.client": "BookKeeper BookieInfo connect",
+    "client.entry": "LastConfirmedAndEntry LedgerEntry",
+    "client.opening": "Opening",
+    "client.placement.groups": "BookieGroups",
+    "client.reader": "LedgerReader",
+    "client.writer": "LedgerAdvWriter LedgerWriter",
+    "config": "ClientConfiguration ServerConfiguration",
+    "metadata.ledger_metadata": "LedgerMetadata",
+    "spark.errors": "ExportError JobError OptionError",
+    "streams.archive": "ArchiveError",
+    "streams.compaction.compactor": "Compacted",
+    "streams.compaction_policy": "CompactionPolicy MergingPolicy",
     "streams.errors": (
-        "StalePositionError",
-        "CorruptEntryError",
-        "EndOfStreamError",
-        "IdleReaderError",
-        "EpochConflictError",
-        "SchemaError",
-        "RecordTooLargeError",
-        "SegmentLimitError",
-        "StagingLostError",
-        "StreamClosedError",
-        "StreamEmptyError",
-        "TransmitError",
-        "TruncatedError",
-        "TxidOrderError",
+        "CorruptEntryError EndOfStreamError EpochConflictError IdleReaderError RecordTooLargeError SchemaError "
+        "SegmentFormatError SegmentLimitError StagingLostError StalePositionError StreamClosedError StreamEmptyError "
+        "TransmitError TruncatedError TxidOrderError"
     ),
-    "streams.formats.codec": ("Compression",),
-    "streams.formats.keyed": ("Codec", "KeyedRecord"),
-    "streams.rows.schema": ("StreamSchema",),
-    "streams.ledgers": ("Replication",),
-    "streams.namespace": (
-        "Namespace",
-        "Position",
-        "StreamInfo",
+    "streams.formats.codec": "Compression",
+    "streams.formats.keyed": "Codec KeyedRecord",
+    "streams.ledgers": "Replication",
+    "streams.maintenance": "Maintained",
+    "streams.namespace": "Namespace Position StreamInfo",
+    "streams.opening": "open_namespace",
+    "streams.orphans": "Orphans",
+    "streams.policy": "Visibility WritePolicy",
+    "streams.publishing.collecting": "Collected",
+    "streams.publishing.drafts": "SegmentDraft",
+    "streams.publishing.marker": "PublishKey",
+    "streams.publishing.publisher": "Published",
+    "streams.publishing.staged": "StagedSegment Staging",
+    "streams.reading.lost": "LostRecords",
+    "streams.reading.reader": "StreamReader",
+    "streams.reading.records": "Record",
+    "streams.reading.starts": "EARLIEST LATEST SequenceId TxId",
+    "streams.reading.subscriptions": "Subscriptions",
+    "streams.reading.verify": "CheckedSegment",
+    "streams.retention.choice": "RetentionMode RetentionPolicy",
+    "streams.retention.policies": "StreamPolicy",
+    "streams.retention.truncation": "Retained",
+    "streams.rows.schema": "StreamSchema",
+    "streams.topics.acls": "InvalidAclError",
+    "streams.topics.errors": (
+        "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
+        "TopicError TopicExistsError TopicLimitError TopicNotFoundError"
     ),
-    "streams.opening": ("open_namespace",),
-    "streams.policy": (
-        "Visibility",
-        "WritePolicy",
-    ),
-    "streams.compaction.compactor": ("Compacted",),
-    "streams.compaction_policy": ("CompactionPolicy", "MergingPolicy"),
-    "streams.publishing.collecting": ("Collected",),
-    "streams.publishing.drafts": ("SegmentDraft",),
-    "streams.publishing.marker": ("PublishKey",),
-    "streams.publishing.publisher": ("Published",),
-    "streams.publishing.staged": ("StagedSegment", "Staging"),
-    "streams.reading.reader": ("StreamReader",),
-    "streams.reading.records": ("Record",),
-    "streams.reading.starts": ("EARLIEST", "LATEST", "SequenceId", "TxId"),
-    "streams.retention.choice": ("RetentionMode", "RetentionPolicy"),
-    "streams.reading.subscriptions": ("Subscriptions",),
-    "streams.reading.verify": ("CheckedSegment",),
-    "streams.orphans": ("Orphans",),
-    "streams.maintenance": ("Maintained",),
-    "streams.retention.policies": ("StreamPolicy",),
-    "streams.retention.truncation": ("Retained",),
-    "streams.reading.lost": ("LostRecords",),
-    "streams.writer": ("StreamWriter",),
-    "types": ("BookieId", "DigestType", "LedgerState", "WriteFlag"),
-    "version": ("__version__",),
+    "streams.writer": "StreamWriter",
+    "types": "BookieId DigestType LedgerState WriteFlag",
+    "version": "__version__",
 }
-"""Names by the module they live in."""
+"""The imports under `TYPE_CHECKING`, for run time. `tests/releases/test_surface.py` checks that the two agree."""
 
-_HOMES = {name: home for home, names in _PUBLIC.items() for name in names}
-
-__all__ = [
-    "ArchiveError",
-    "SegmentLimitError",
-    "SequenceId",
-    "__version__",
-    "AccessError",
-    "AddEntryQuorumTimeoutError",
-    "BKError",
-    "BackpressureError",
-    "BookKeeper",
-    "BookKeeperError",
-    "BookieGroups",
-    "BookieId",
-    "BookieInfo",
-    "BookieRequestError",
-    "BookieUnavailableError",
-    "CheckedSegment",
-    "ClientClosedError",
-    "ClientConfiguration",
-    "ClientError",
-    "Collected",
-    "Codec",
-    "Compacted",
-    "CompactionPolicy",
-    "MergingPolicy",
-    "Compression",
-    "ConfigurationError",
-    "CorruptEntryError",
-    "DataUnknownError",
-    "DigestMismatchError",
-    "DigestNotInitializedError",
-    "DigestType",
-    "DuplicateEntryIdError",
-    "EARLIEST",
-    "EndOfStreamError",
-    "EpochConflictError",
-    "IdleReaderError",
-    "IllegalOpError",
-    "IncorrectParameterError",
-    "InvalidStreamNameError",
-    "KeyedRecord",
-    "LATEST",
-    "LastConfirmedAndEntry",
-    "LedgerAdvWriter",
-    "LedgerClosedError",
-    "LedgerEntry",
-    "LedgerExistError",
-    "LedgerFencedError",
-    "LedgerIdOverflowError",
-    "LedgerMetadata",
-    "LedgerReader",
-    "LedgerRecoveryError",
-    "LedgerState",
-    "LedgerStateError",
-    "LedgerWriter",
-    "LockError",
-    "Maintained",
-    "Orphans",
-    "MetaStoreError",
-    "MetadataSerializationError",
-    "MetadataStoreError",
-    "MetadataTimeoutError",
-    "MetadataVersionError",
-    "Namespace",
-    "NamespaceExistsError",
-    "NamespaceNotBoundError",
-    "NoBookieAvailableError",
-    "NoSuchEntryError",
-    "NoSuchLedgerError",
-    "NoSuchLedgerOnMetadataError",
-    "NotEnoughBookiesError",
-    "NotOwnerError",
-    "Opening",
-    "OperationInterruptedError",
-    "Position",
-    "ProtocolError",
-    "ProtocolVersionError",
-    "PublishKey",
-    "Published",
-    "QuorumError",
-    "ReadError",
-    "Record",
-    "RecordTooLargeError",
-    "Replication",
-    "ReplicationError",
-    "RequestTimeoutError",
-    "Retained",
-    "RetentionMode",
-    "RetentionPolicy",
-    "SecurityError",
-    "SchemaError",
-    "SegmentDraft",
-    "ServerConfiguration",
-    "StagedSegment",
-    "Staging",
-    "StagingLostError",
-    "StreamClosedError",
-    "StreamEmptyError",
-    "StreamError",
-    "StreamExistsError",
-    "StreamInfo",
-    "StreamMetadataError",
-    "StreamNotFoundError",
-    "StreamPolicy",
-    "StreamReader",
-    "StreamSchema",
-    "StreamStateError",
-    "StreamWriter",
-    "Subscriptions",
-    "TooManyRequestsError",
-    "TransmitError",
-    "TruncatedError",
-    "TxId",
-    "TxidOrderError",
-    "UnauthorizedError",
-    "UnclosedFragmentError",
-    "UnexpectedError",
-    "Visibility",
-    "WriteError",
-    "WriteFlag",
-    "WriteOnReadOnlyError",
-    "WritePolicy",
-    "WrongLoopError",
-    "WrongTypeError",
-    "ZKError",
-    "StalePositionError",
-    "LostRecords",
-    "connect",
-    "open_namespace",
-]
+_HOMES = {
+    name: "errors" for name, value in globals().items() if getattr(value, "__module__", "") == "bookkeeper.errors"
+}
+_HOMES |= {name: home for home, names in _LAZY.items() for name in names.split()}
 
 
-def _public(name: str) -> Any:
+def _load(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(f"{__name__}.{_HOMES[name]}"), name)
@@ -396,9 +233,10 @@ def _public(name: str) -> Any:
     return value
 
 
-if not TYPE_CHECKING:  # a type checker that sees this accepts any name
-    __getattr__ = _public
-
-
 def __dir__() -> list[str]:
-    return sorted(__all__)
+    return sorted(_HOMES)
+
+
+if not TYPE_CHECKING:  # type checkers go by the imports above
+    __all__ = sorted(_HOMES)
+    __getattr__ = _load
