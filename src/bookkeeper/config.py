@@ -32,6 +32,14 @@ from .properties import Definition, Properties, read_text
 
 log = logging.getLogger(__name__)
 
+ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
+BOOKIE_KEYS = (
+    *ADDRESS_KEYS,
+    *("bookieId", "bookiePort", "advertisedAddress", "listeningInterface"),
+    *("journalDirectory", "journalDirectories", "ledgerDirectories", "indexDirectories"),
+)
+"""The settings that identify a bookie: its cluster, address and directories."""
+
 ENVIRONMENT_PREFIXES = ("PULSAR_PREFIX_", "BK_")
 
 _SECURITY_KEY = re.compile(

@@ -9,8 +9,8 @@ from confluent_kafka import Consumer, Producer
 from bookkeeper import connect, open_namespace
 from bookkeeper.autorecovery.daemon import connected
 from bookkeeper.broker import Broker, BrokerConfiguration
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.scrub import bad_copies

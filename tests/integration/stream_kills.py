@@ -26,7 +26,7 @@ from itertools import cycle
 from pathlib import Path
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import RealRuntime, run
 from bookkeeper.streams.errors import EndOfStreamError

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import BookieProcess, LocalCluster
+from bookkeeper.processes.cluster import BookieProcess, LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.scrub import bad_copies
 

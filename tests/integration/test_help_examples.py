@@ -19,9 +19,9 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 import bookkeeper
 from bookkeeper.cli.examples import EXAMPLES
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.cli.local.localbookie import SMALL_FILES
 from bookkeeper.cli.reference import all_commands, commands_page
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command

@@ -15,11 +15,11 @@ from collections.abc import Mapping
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import BKError
+from bookkeeper.processes.cluster import LocalCluster
 from tests.support.scale import scaled
 from tests.support.waiting import until
 

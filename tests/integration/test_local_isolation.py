@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command

@@ -5,8 +5,8 @@ import json
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.config import ClientConfiguration
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.waiting import until
 from tests.support.zookeeper import zookeeper_driver

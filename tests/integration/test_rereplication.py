@@ -9,8 +9,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper.autorecovery.manual import dependent_ledgers
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.metadata import open_driver
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command
 from tests.support.scale import scaled

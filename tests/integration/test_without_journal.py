@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import BookieProcess, LocalCluster
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.errors import DataUnknownError, LedgerClosedError, LedgerFencedError
+from bookkeeper.processes.cluster import BookieProcess, LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId
 from tests.support.scrub import bad_copies

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from bookkeeper import ClientConfiguration, open_namespace
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.interop.support import peer
 from tests.interop.support.report import verifies

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 
 from .process import ROOT, run

@@ -31,7 +31,7 @@ DISK = "b1/disk1"
 REPLICATED, SINGLE, OPEN, NEWER = range(4), range(4, 8), range(8, 10), range(10, 14)  # ledger ids
 ONE_COPY = {"write_quorum": 1, "ack_quorum": 1}
 KILLED_IN_SALVAGE = """
-import os, runpy, bookkeeper.cli.shell.disks
+import os, runpy, bookkeeper.cli.shell
 bookkeeper.cli.shell.disks.salvage = lambda *_: os._exit(9)
 runpy.run_module("bookkeeper", run_name="__main__")
 """

@@ -30,8 +30,8 @@ from pathlib import Path
 from pyspark.sql.functions import window
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.streams.namespace import Namespace

@@ -26,9 +26,9 @@ import bookkeeper
 import bookkeeper.sync
 from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.cli.app import app
-from bookkeeper.cli.local.cluster import BookieProcess, LocalCluster
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import MetadataDriver
+from bookkeeper.processes.cluster import BookieProcess, LocalCluster
 from bookkeeper.runtime.loop_thread import LoopThread
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime

@@ -5,7 +5,7 @@ import os
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command
 from tests.support.waiting import until

@@ -7,8 +7,8 @@ import pytest
 
 import bookkeeper.spark
 import bookkeeper.sync
-from bookkeeper.cli.local.cluster import LocalCluster
 from bookkeeper.config import ClientConfiguration
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.certificates import Pki
 from tests.support.secure_zookeeper import SecureZooKeeper

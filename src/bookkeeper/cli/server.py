@@ -133,7 +133,7 @@ def bookie(
 def _run_instances(
     command: list[str], config: ServerConfiguration, count: int, overrides: Mapping[str, Any]
 ) -> NoReturn:
-    from .instances import run_instances
+    from ..processes.instances import run_instances
 
     shared = {key: value for key, value in overrides.items() if value is not None}
 

@@ -17,20 +17,12 @@ from typing import Annotated, Any
 
 import typer
 
-from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
+from ..config import ADDRESS_KEYS, BOOKIE_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..properties import Properties, read_text
 from ..security import jaas
 from .output import EXIT_USAGE, fail, print_notice
-
-ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
-BOOKIE_KEYS = (
-    *ADDRESS_KEYS,
-    *("bookieId", "bookiePort", "advertisedAddress", "listeningInterface"),
-    *("journalDirectory", "journalDirectories", "ledgerDirectories", "indexDirectories"),
-)
-"""The settings that identify a bookie: its cluster, address and directories."""
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
 ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", metavar="FILE", help=CONF_HELP)]

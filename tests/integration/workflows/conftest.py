@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.zookeeper import ServerThread
 

@@ -18,9 +18,9 @@ from string import Template
 from bookkeeper import LedgerWriter
 from bookkeeper.autorecovery.fragments import bookies_of
 from bookkeeper.bookie.file_names import VERSION_FILE
-from bookkeeper.cli.local.cluster import BookieProcess, ClusterError, LocalCluster
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.metadata.api import Mode
+from bookkeeper.processes.cluster import BookieProcess, ClusterError, LocalCluster
 from bookkeeper.types import BookieId
 from tests.integration.processes import PASSWORD, payload
 from tests.support.commands import run_command

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bookkeeper.cli.local.cluster import BookieProcess
+from bookkeeper.processes.cluster import BookieProcess
 from tests.integration.processes import payload
 from tests.integration.test_bit_rot import flip, records
 from tests.support.waiting import until

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families as parsed
 
-from bookkeeper.cli.local.cluster import BookieProcess
 from bookkeeper.metadata.api import Mode
+from bookkeeper.processes.cluster import BookieProcess
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.types import BookieId
 from tests.support.waiting import until

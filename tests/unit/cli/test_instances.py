@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.cli.instances import as_environment, check_directories, instances_of, left_out
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ConfigurationError
+from bookkeeper.processes.instances import as_environment, check_directories, instances_of, left_out
 from bookkeeper.runtime.real import RealRuntime
 
 

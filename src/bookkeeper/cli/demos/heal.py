@@ -32,10 +32,10 @@ from ...client.writer import LedgerWriter
 from ...errors import DataUnknownError
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver
+from ...processes.cluster import BookieProcess, LocalCluster
 from ...runtime import Runtime
 from ...types import BookieId
 from ..latency import Latencies
-from ..local.cluster import BookieProcess, LocalCluster
 from ..output import console, execute, fail, human_bytes, print_table
 from .ledger import DemoFailure, default_input, lines
 

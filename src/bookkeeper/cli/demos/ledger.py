@@ -32,9 +32,9 @@ import typer
 import bookkeeper
 
 from ...errors import BookKeeperError
+from ...processes.cluster import BookieProcess, LocalCluster
 from ...runtime import Runtime
 from ..latency import Latencies, sparkline
-from ..local.cluster import BookieProcess, LocalCluster
 from ..output import console, execute, fail, human_bytes, notes, print_table
 
 DEFAULT_INPUT_BYTES = 32_000_000

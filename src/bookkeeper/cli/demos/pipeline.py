@@ -24,8 +24,8 @@ import bookkeeper
 
 from ... import Namespace
 from ...errors import StreamNotFoundError
+from ...processes.cluster import LocalCluster
 from ...runtime import Runtime
-from ..local.cluster import LocalCluster
 from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
 from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, archived, window_count

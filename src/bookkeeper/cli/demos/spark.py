@@ -20,11 +20,11 @@ import bookkeeper
 import bookkeeper.spark
 
 from ...client.client import BookKeeper
+from ...processes.cluster import BookieProcess, LocalCluster
 from ...protocol.messages import ReadRequest, Status
 from ...runtime import Runtime
 from ...spark.launch import spark_session
 from ...types import BookieId
-from ..local.cluster import BookieProcess, LocalCluster
 from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
 

@@ -1,1 +1,1 @@
-"""Runs a cluster of bookie processes on this machine, for `localbookie`, the demos and tests."""
+"""The `localbookie` command, and the services that it can run beside the bookies."""

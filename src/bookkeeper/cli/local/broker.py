@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 
 from ... import open_namespace
 from ...broker import Broker, BrokerConfiguration
+from ...processes import tls as local_tls
+from ...processes.cluster import LocalCluster
 from ...runtime.ports import HOST, free_port, is_free
 from ...streams.internal import replication_for
 from ..session import connect
 from ..settings import Sources
-from . import tls as local_tls
-from .cluster import LocalCluster
 
 NAMESPACE = "/streams"
 DEFAULT_PORT = 9092

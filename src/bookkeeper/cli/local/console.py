@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 
 from ...console.service import ConsoleOptions, serve_console
+from ...processes.cluster import LocalCluster
 from ...runtime.ports import is_free
 from ..settings import Sources
-from .cluster import LocalCluster
 
 
 def local_console(cluster: LocalCluster) -> AbstractAsyncContextManager[str]:

@@ -16,13 +16,13 @@ import typer
 
 from ...errors import ConfigurationError
 from ...metadata.etcd.local_server import LocalEtcd
+from ...processes import tls as local_tls
+from ...processes.cluster import LocalCluster
+from ...processes.spark_cluster import LocalSpark
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
 from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, print_notice, set_up_logging
 from ..session import Stop, stoppable
-from . import tls as local_tls
-from .cluster import LocalCluster
-from .spark_cluster import LocalSpark
 
 SMALL_FILES = {"journalPreAllocSizeMB": 2, "dbStorage_reservedSpaceMb": 2}
 """Settings that reduce preallocation, which by default takes about 100 MB per bookie."""

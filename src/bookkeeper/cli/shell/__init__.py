@@ -15,9 +15,7 @@ from . import (
     bookies,
     cluster,
     cookies,
-    disks,
     entry_logs,
-    expansion,
     index,
     journals,
     ledgers,
@@ -25,7 +23,7 @@ from . import (
     sanity,
     why,
 )
-from .offline import checks, engines, formatting, listing, rebuild_index, repair_cookie, update_cookie
+from .offline import checks, disks, engines, expansion, formatting, listing, rebuild_index, repair_cookie, update_cookie
 
 app = typer.Typer(
     no_args_is_help=True,

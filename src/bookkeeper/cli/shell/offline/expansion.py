@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from ...bookie.expansion import procedure
-from ...runtime import Runtime
-from ..options import JsonOption
-from ..output import print_json
-from ..settings import ConfOption
-from .bookie_files import bookie_settings
-from .offline.bookie import announce_files, execute_exclusively, open_bookie, progress_line
+from ....bookie.expansion import procedure
+from ....runtime import Runtime
+from ...options import JsonOption
+from ...output import print_json
+from ...settings import ConfOption
+from ..bookie_files import bookie_settings
+from .bookie import announce_files, execute_exclusively, open_bookie, progress_line
 
 SkipOption = Annotated[
     bool, typer.Option("--skip-damaged", help="Drop unreadable entries; the bookie fetches them from other replicas.")

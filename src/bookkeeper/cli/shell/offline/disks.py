@@ -9,19 +9,19 @@ from typing import Annotated
 
 import typer
 
-from ...bookie.file_names import current
-from ...bookie.node import substitutes
-from ...bookie.node.directories import Directories
-from ...bookie.offline import relocation
-from ...bookie.offline.salvage import Salvaged, salvage
-from ...config import ServerConfiguration
-from ...runtime import Runtime
-from ..directory_lock import exclusive
-from ..options import JsonOption
-from ..output import execute, print_json, print_notice
-from ..settings import ConfOption, Sources
-from .bookie_files import required
-from .offline.bookie import OfflineBookie, check_cluster, open_bookie, progress_line
+from ....bookie.file_names import current
+from ....bookie.node import substitutes
+from ....bookie.node.directories import Directories
+from ....bookie.offline import relocation
+from ....bookie.offline.salvage import Salvaged, salvage
+from ....config import ServerConfiguration
+from ....runtime import Runtime
+from ...directory_lock import exclusive
+from ...options import JsonOption
+from ...output import execute, print_json, print_notice
+from ...settings import ConfOption, Sources
+from ..bookie_files import required
+from .bookie import OfflineBookie, check_cluster, open_bookie, progress_line
 
 DirectoryArgument = Annotated[
     str, typer.Argument(metavar="DIRECTORY", help="A ledger or index directory, as the settings name it.")

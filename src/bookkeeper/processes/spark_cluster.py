@@ -19,7 +19,7 @@ import urllib.request
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...runtime.ports import HOST, free_port
+from ..runtime.ports import HOST, free_port
 from .cluster import POLL_SECONDS, ClusterError
 
 START_TIMEOUT_SECONDS = 120.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ...errors import ConfigurationError
-from ...properties import escape
+from ..errors import ConfigurationError
+from ..properties import escape
 
 CLIENT_CONF = "client.conf"
 
@@ -16,7 +16,7 @@ def enabled(directory: Path) -> bool:
 
 def bookie_settings(directory: Path) -> dict[str, str]:
     """Generate a local cluster's certificates if they are missing, and return its bookies' TLS settings."""
-    from ...security.certificates import generate, pem_settings
+    from ..security.certificates import generate, pem_settings
 
     certificates = directory.absolute() / "tls"
     try:
@@ -28,7 +28,7 @@ def bookie_settings(directory: Path) -> dict[str, str]:
 
 def write_client_settings(directory: Path, uri: str) -> str:
     """Write the settings file for clients of the local cluster, and return its TLS lines."""
-    from ...security.certificates import pem_settings
+    from ..security.certificates import pem_settings
 
     lines = "\n".join(f"{key}={escape(value)}" for key, value in pem_settings(directory / "tls", "client").items())
     (directory / CLIENT_CONF).write_text(f"metadataServiceUri={escape(uri)}\n{lines}\n")

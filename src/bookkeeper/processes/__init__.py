@@ -1,0 +1,1 @@
+"""Starts and supervises processes on this machine: local clusters, and the instances of a bookie."""
