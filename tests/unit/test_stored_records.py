@@ -1,0 +1,322 @@
+"""The exact bytes of every versioned JSON record (spec metadata §12.10). Released programs read these bytes."""
+
+import asyncio
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from bookkeeper.bookie.node import disk_report, health, labels
+from bookkeeper.bookie.node.directories import Directories
+from bookkeeper.bookie.node.freed_ids import free_id
+from bookkeeper.bookie.node.generations import Generations
+from bookkeeper.bookie.repair.former_disks import record_replacement
+from bookkeeper.bookie.repair.status import announce_refill
+from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
+from bookkeeper.bookie.storage.gc.schedule import Schedule
+from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
+from bookkeeper.broker.cluster import ProducerIds
+from bookkeeper.metadata import lost_entries, orphan_counts, rebalance_status, stops
+from bookkeeper.metadata.drivers import open_driver
+from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
+from bookkeeper.metadata.restores import Hold, RestoreRecords, Witness, cluster_directory
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
+from bookkeeper.streams.intents import Intent
+from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
+from bookkeeper.streams.names.paths import LogPaths
+from bookkeeper.streams.publishing import marker, staging
+from bookkeeper.streams.retention import mark, offloaded
+from bookkeeper.streams.topics import acls, credentials, members, tables, topic
+from bookkeeper.types import LedgerState
+from tests.support.bookie import METADATA_URI, init_cluster
+
+B = "b:1"
+DIRECTORIES = Directories(("d",), ("d",), ("d",))
+
+
+@pytest.fixture
+async def driver():
+    await init_cluster(runtime := RealRuntime())
+    driver = open_driver(METADATA_URI, runtime)
+    await driver.open()
+    yield driver
+    await driver.close()
+
+
+@pytest.fixture
+def namespace(driver):
+    runtime = SimpleNamespace(now=lambda: 0.0, wall_ms=lambda: 0, uuid=lambda: "u")
+    return SimpleNamespace(path="/ns", context=SimpleNamespace(tree=driver.tree, runtime=runtime))
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "d" / "current").mkdir(parents=True)
+    return RealRuntime().files
+
+
+async def stored(driver, name):
+    return (await driver.tree.get(name if name[0] == "/" else f"{await cluster_directory(driver)}/{name}")).data
+
+
+async def test_clean_stop_and_refill(driver):
+    await announce_refill(driver, B)
+    await stops.announce_stop(driver, B, 5)
+    assert await stored(driver, "refill-b:1") == b""
+    assert await stored(driver, "stopped-b:1") == b'{"v": 1, "time_ms": 5}'
+    assert await stops.stop_time(driver, B) == 5
+
+
+async def test_generation(driver, files):
+    counter = Generations(RealRuntime(), driver, B, DIRECTORIES, "Db")
+    await counter.rolled_back()
+    await counter.advance()
+    assert await stored(driver, "generation-b:1") == b'{"v": 1, "generation": 1, "latest": 1, "paths": ["d"]}'
+    await counter.rolled_back()
+    assert counter.ran_last
+    await free_id(driver, B)
+    assert await stored(driver, "generation-b:1") == b'{"v": 1, "generation": 0, "latest": 1, "paths": []}'
+
+    of_release_0_2_0 = b'{"v": 1, "generation": 7, "paths": ["d"]}'
+    await driver.tree.write(f"{await cluster_directory(driver)}/generation-b:1", of_release_0_2_0)
+    assert (await counter.rolled_back(), counter.settled, counter.ran_last) == (["d"], 7, False)
+    await counter.close()
+
+
+async def test_disk_reports(driver, files, monkeypatch):
+    await disk_report.publish_waiting(driver, B, {"d": "why"}, 5)
+    assert await stored(driver, "disks-b:1") == b'{"v": 1, "time_ms": 5, "disks": [], "waiting": {"d": "why"}}'
+    assert await disk_report.read_waiting(driver, [B], 5) == {B: {"d": "why"}}
+
+    report, runtime = disk_report.DiskReport(9, 1, True, ["ledger"], ["d"]), RealRuntime()
+    monkeypatch.setattr(disk_report, "_filling_disks", lambda _: [report])
+    monkeypatch.setattr(runtime, "wall_ms", lambda: 6)
+    monitor = SimpleNamespace(add_listener=lambda listener: listener(None))
+    task = asyncio.create_task(disk_report.publish_reports(runtime, driver, B, monitor))
+    async with asyncio.timeout(30):
+        while not await disk_report.read_reports(driver, [B], 6):
+            await asyncio.sleep(0.01)
+    task.cancel()
+    await asyncio.wait([task])
+    assert await stored(driver, "disks-b:1") == (
+        b'{"v": 1, "time_ms": 6, "disks": [{"total": 9, "free": 1, "full": true, "kinds": ["ledger"], "paths": ["d"], '
+        b'"contents": {"other files": 8}}]}'
+    )
+    assert await disk_report.read_reports(driver, [B], 6) == {B: [report]}
+    assert await disk_report.read_waiting(driver, [B], 6) == {}
+
+
+async def test_health(driver):
+    report = health.Health(1, ["s"], {"a": "b"}, {"a": ["o"]}, ["j"], ["i"], {"c": 2}, 3, [4], 5, [6], {"k": "x"}, "op")
+    assert report.encode() == (
+        b'{"v": 1, "registrations": 1, "stalled": ["s"], "substitutes": {"a": "b"}, "old_files": {"a": ["o"]}, '
+        b'"failed_journals": ["j"], "without_inodes": ["i"], "certificates": {"c": 2}, "unrestored_count": 3, '
+        b'"unrestored": [4], "damaged_count": 5, "damaged": [6], "changed_settings": {"k": "x"}, "read_only_by": "op"}'
+    )
+    await driver.tree.make(directory := f"{await cluster_directory(driver)}/sessions")
+    await driver.tree.create(f"{directory}/new+1", report.encode())
+    await driver.tree.create(f"{directory}/old+2", b'{"v": 1, "stalled": ["s"]}')
+    assert await health.read_health(driver, ["new", "old"]) == {"new": report, "old": health.Health(stalled=["s"])}
+
+
+async def test_hold_and_witness(driver):
+    records = RestoreRecords(driver, await driver.admin.instance_id())
+    await records.suspend_gc(hold := Hold("why", 5, [7]))
+    await records.write_witness(B, witness := Witness(1, 5, 2, [3], 4, [6], [6]), None)
+    assert await stored(driver, "hold") == b'{"v": 1, "reason": "why", "time_ms": 5, "suspect_from": [7]}'
+    assert await stored(driver, "bookie-b:1") == (
+        b'{"v": 1, "sequence": 1, "hold_ms": 5, "orphan_count": 2, "orphans": [3], "unlisted_count": 4, '
+        b'"unlisted": [6], "diverged": [6]}'
+    )
+    status = await records.status()
+    assert (status.hold.value, status.reports) == (hold, {B: witness})
+
+    of_release_0_2_0 = b'{"v": 1, "reason": "why", "time_ms": 5}'
+    await driver.tree.write(f"{await cluster_directory(driver)}/hold", of_release_0_2_0)
+    assert (await records.hold()).value == Hold("why", 5)
+
+
+async def test_orphan_counts_and_rebalance_status(driver):
+    await orphan_counts.publish_counts(
+        driver.tree, await cluster_directory(driver), "/n", orphan_counts.OrphanCounts(2, 1)
+    )
+    assert await stored(driver, "orphans/%2Fn") == b'{"v": 1, "waiting": 2, "kept": 1}'
+    assert await orphan_counts.read_counts(driver) == {"/n": (2, 1)}
+
+    status = rebalance_status.RebalanceStatus("h", 1, 2, 3, 4, 5, True, False, [B])
+    without_drain = (
+        b'{"v": 1, "host": "h", "time_ms": 1, "copied_bytes": 2, "remaining_bytes": 3, "moved_ledgers": 4, '
+        b'"failed_ledgers": 5, "paused": true, "finished": false'
+    )
+    assert status.encode() == without_drain + b', "drain": ["b:1"]}'
+    await driver.tree.create(await rebalance_status.status_path(driver), without_drain + b"}")
+    assert await rebalance_status.read_status(driver) == (replace(status, drain=[]), False)
+
+
+def test_lost_entries():
+    ledger = LedgerMetadata(
+        ledger_id=7, ensemble_size=1, write_quorum=1, ack_quorum=1, ensembles={0: (B,)}, state=LedgerState.CLOSED
+    )
+    changed = lost_entries.with_lost_entries(ledger, [3])
+    assert changed.custom_metadata[LOST_ENTRIES] == b'{"v": 1, "ledger": 7, "entries": "%s"}' % (
+        b"AAAAAAAAAAEAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAD"
+        b"AAAAAAAAAAMAAAABAAAAAA=="
+    )
+    assert 3 in lost_entries.lost_entries(changed)
+
+
+def test_label(files):
+    labels.write_labels(files, DIRECTORIES, "Db", 2, 1)
+    assert files.read_bytes("d/current/LABEL") == (
+        b'{"v": 1, "places": {"journal": 0, "ledger": 0, "index": 0}, "engine": "Db", "generation": 2, "settled": 1, '
+        b'"paths": ["d"]}\nc4a68e4e\n'
+    )
+    assert labels.read_label(files, "d") == labels.Label(DIRECTORIES.places("d"), "Db", 2, 1, ["d"])
+
+
+def test_store_mark(files):
+    write_mark(files, ["d"], counters := StoreMark("i b", 1, 2, [3]))
+    assert files.read_bytes("d/STORE_MARK") == (
+        b'{"v": 1, "owner": "i b", "sequence": 1, "next_id": 2, "chosen_ids": [3]}\nd2b17c26\n'
+    )
+    assert read_mark(files, ["d"], "i b") == counters
+
+
+def test_replaced_directory_and_removed_logs(files):
+    record_replacement(files, "d", "old", 3)
+    assert files.read_bytes("d/current/REPLACES") == b'{"v": 1, "path": "old", "generation": 3}'
+    RemovedLogs(files, "d", [2, 4], 4).add([range(2), range(3, 4)])
+    assert files.read_bytes("d/REMOVED_LOGS") == b'{"v": 1, "removed": [[0, 1], [3, 3]]}\n'
+    assert RemovedLogs(files, "d", [2, 4], 4).unexplained == []
+
+
+async def test_garbage_collection_schedule(files):
+    runtime = SimpleNamespace(files=files, now=lambda: 10.0, wall_ms=lambda: 50_000)
+    worker, major = RealRuntime().workers("schedule"), SimpleNamespace(last=0.0)
+    await Schedule(runtime, "d", {"minor": SimpleNamespace(last=9.0), "major": SimpleNamespace(last=2.0)}).save(worker)
+    assert files.read_bytes("d/GC_SCHEDULE") == b'{"v": 1, "minor": 49000, "major": 42000}\n'
+    await Schedule(runtime, "d", {"major": major}).load(worker)
+    assert major.last == 2.0
+    await worker.close()
+
+
+async def test_truncation_mark(driver):
+    await driver.tree.make((paths := LogPaths("/ns", "s")).root)
+    await driver.tree.make(path := paths.truncation((await driver.tree.get(paths.root)).stamp))
+    plain = mark.Mark(path, DLSN(2, 1, 0), -1)
+    full = mark.Mark(path, DLSN(4, 0, 0), -1, 3, DLSN(3, 0, 0), DLSN(2, 5, 1).tagged(0), ((4, 9),))
+    assert plain.write().data == b'{"before":"AQAAAAAAAAACAAAAAAAAAAEAAAAAAAAAAA==","v":1}'
+    assert full.write().data == (
+        b'{"before":"AQAAAAAAAAAEAAAAAAAAAAAAAAAAAAAAAA==","deleted":"AQAAAAAAAAACAAAAAAAAAAUAAAAAAAAAAQ==",'
+        b'"deleted_tag":0,"discarded":"AQAAAAAAAAADAAAAAAAAAAAAAAAAAAAAAA==","seen":[[4,9]],"superseded":3,"v":1}'
+    )
+    for written in (plain, full):
+        await driver.tree.commit([written.write()])
+        found = await mark.read_mark(driver.tree, paths)
+        assert (replace(found, version=-1), found.deleted.tag) == (written, written.deleted.tag)
+
+
+async def test_offload_index(driver):
+    await driver.tree.make((paths := LogPaths("/ns", "s")).root)
+    index, segment = offloaded.OffloadIndex(driver.tree, paths), SegmentMetadata(ledger_id=7, first_txid=1, number=1)
+    await index.add(copy := offloaded.Offloaded(segment, 1, 2, 3, 4, "s3://é", 5, "x"))
+    assert await stored(driver, f"{paths.offload(await index.life())}/000000000000000001") == (
+        b'{"bytes":3,"entries":2,"file_bytes":5,"rows":4,"segment":%s,"sequence_id":1,"sums":"x",'
+        b'"uri":"s3://\\u00e9","v":1}' % json.dumps(encode_segment(segment).decode()).encode()
+    )
+    assert await index.get(1) == copy
+
+
+def test_intent():
+    plain, full = Intent("s", "m", 1), Intent("s", "m", 1, 2, True)
+    assert plain.encode() == b'{"v":1,"stream":"s","mark":"m","time":1,"seen":null,"has_entries":false}'
+    assert full.encode() == b'{"v":1,"stream":"s","mark":"m","time":1,"seen":2,"has_entries":true}'
+    assert [Intent.decode(each.encode(), "p") for each in (plain, full)] == [plain, full]
+
+
+async def test_settings(driver):
+    settings, values = NamespaceSettings(driver.tree, "/ns"), {"write": {"linger": 0.5, "a": None}, "codec": "kv1"}
+    await settings.put(values)
+    assert await stored(driver, settings_path("/ns", None)) == b'{"codec":"kv1","v":1,"write":{"a":null,"linger":0.5}}'
+    assert (await settings.get()).value == values
+
+
+async def test_staging_run(driver):
+    for name, query, text in ("a", None, b"null"), ("b", "q", b'"q"'):
+        run = await staging.begin_run(driver.tree, "/sink", 3, name, query, 5)
+        assert await stored(driver, run.path) == b'{"query":%s,"state":"open","time":5,"v":1}' % text
+        assert await staging.load_run(driver.tree, run.path) == run
+
+
+def test_sink_marker():
+    plain = marker.Marker(7, "r")
+    full = marker.Marker(7, "r", "s", "f", "q", marker.State.PUBLISHING, {"b": (1, 2), "a": (3, 5)}, 2, 1, 9)
+    assert marker.encode_marker(plain) == (
+        b'{"epoch":7,"fingerprint":null,"next":0,"parts":0,"query":null,"run":"r","staged":null,"state":"done",'
+        b'"streams":{},"time":0,"v":1}'
+    )
+    assert marker.encode_marker(full) == (
+        b'{"epoch":7,"fingerprint":"f","next":1,"parts":2,"query":"q","run":"r","staged":"s","state":"publishing",'
+        b'"streams":{"a":[3,5],"b":[1,2]},"time":9,"v":1}'
+    )
+    assert [marker.decode_marker(marker.encode_marker(each), "p") for each in (plain, full)] == [plain, full]
+
+
+def test_topic_list():
+    configs = {"retention.ms": None, "cleanup.policy": ""}
+    topics = {
+        "b": topic.Topic("b", "2", 0, (-1,), configs, topic.Origin.STREAM, topic.State.DELETING, True),
+        "a": topic.Topic("a", "1", 2, (1, 2)),
+    }
+    assert topic.encode_topics(topics) == (
+        b'{"topics":{"a":["1",2,[1,2],{},"created","ready"],"b":["2",0,[-1],{"cleanup.policy":"none",'
+        b'"compaction.enabled":"true","retention.ms":null},"stream","deleting"]},"v":1}'
+    )
+    assert topic.decode_topics(topic.encode_topics(topics), "p") == topics
+
+
+async def test_broker_registration(driver, namespace):
+    node = members.Node(1, {"SSL": members.Endpoint("h", 9)}, "/ns/.kafka/brokers/new", 2, True)
+    assert node.encode() == b'{"v": 1, "id": 1, "endpoints": {"SSL": ["h", 9]}, "level": 2, "acls": true}'
+    await driver.tree.make("/ns/.kafka/brokers")
+    await driver.tree.create(node.path, node.encode())
+    await driver.tree.create("/ns/.kafka/brokers/old", b'{"v": 1, "id": 2, "endpoints": {"SSL": ["h", 9]}}')
+    found = await members.read_brokers(namespace)
+    assert found == {1: node, 2: members.Node(2, node.endpoints, "/ns/.kafka/brokers/old")}
+    assert found[1].address == "h:9"
+
+
+async def test_table_and_producer_id_counter(driver, namespace):
+    table = tables.Table(driver.tree, "/table")
+    await table.update(lambda _: asyncio.sleep(0, {"b": 1, "a": 2}))
+    assert await stored(driver, "/table") == b'{"v": 1, "rows": {"b": 1, "a": 2}}'
+    assert list((await table.read()).items()) == [("b", 1), ("a", 2)]
+
+    await ProducerIds(namespace).next()
+    assert await stored(driver, "/ns/.kafka/producer-ids") == b'{"v": 1, "next": 1000, "token": "u"}'
+    assert await ProducerIds(namespace).highest() == 999
+
+
+async def test_acls(driver, namespace):
+    plain = acls.Acl("User:a", acls.Operation.READ, acls.ResourceType.TOPIC, "t")
+    ranged, store = plain._replace(host="10.0.0.0/8"), acls.Acls(namespace)
+    await store.add([plain])
+    assert await stored(driver, store.path) == b'{"v":1,"acls":{"User:a":[[3,2,"t",3,3,"*"]]}}'
+    assert await acls.Acls(namespace).read() == {plain}
+    await store.add([ranged])
+    assert await stored(driver, store.path) == (
+        b'{"v":2,"acls":{"User:a":[[3,2,"t",3,3,"*"]]},"ranges":{"User:a":[[3,2,"t",3,3,"10.0.0.0/8"]]}}'
+    )
+    assert await acls.read_stored(acls.Acls(namespace)) == ({plain, ranged}, {ranged})
+
+
+async def test_credentials(driver, namespace):
+    users = {("a", "SCRAM-SHA-256"): credentials.Credential(4096, b"s", b"k", b"l")}
+    store = credentials.Credentials(namespace)
+    await store.update(lambda _: asyncio.sleep(0, users))
+    assert await stored(driver, store.path) == b'{"v":1,"rows":[["a","SCRAM-SHA-256",4096,"cw==","aw==","bA=="]]}'
+    assert await credentials.Credentials(namespace).read() == users
