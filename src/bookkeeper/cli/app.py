@@ -47,56 +47,76 @@ class CommandInfo:
         return loaded
 
 
-COMMANDS = {
-    "bookie": CommandInfo("server", "bookie", "Run a bookie in the foreground, or several with --instances."),
-    "autorecovery": CommandInfo(
-        "server", "autorecovery", "Run the autorecovery service, which re-replicates the data of lost bookies."
-    ),
-    "broker": CommandInfo("broker", "broker", "Serve a namespace's streams as topics to Kafka clients."),
-    "localbookie": CommandInfo(
-        "local.localbookie", "localbookie", "Run a cluster of bookies on this machine until it is stopped."
-    ),
-    "shell": CommandInfo(
-        "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
-    ),
-    "config": CommandInfo("configuration.command", "app", "Check a bookie's settings, or change them while it runs."),
-    "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
-    "losses": CommandInfo("losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."),
-    "rebalance": CommandInfo("rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."),
-    "console": CommandInfo("console", "console", "Serve a read-only web console for a cluster."),
-    "ledger": CommandInfo("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
-    "stream": CommandInfo(
-        "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs)."
-    ),
-    "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
-    "group": CommandInfo("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
-    "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
-    "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
-    "metadata": CommandInfo("metadata", "app", "Back up and restore the metadata store."),
-    "bookies": CommandInfo("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
-    "bench": CommandInfo("bench", "app", "Measure appends, reads and tailing."),
-    "demo": CommandInfo(
-        "demos.ledger",
-        "demo",
-        "Ingest real data, kill a bookie and the writer on the way, and prove that nothing was lost.",
-    ),
-    "demo-heal": CommandInfo(
-        "demos.heal",
-        "demo_heal",
-        "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
-    ),
-    "spark": CommandInfo(
-        "spark.commands", "app", "Run Apache Spark jobs: ingest, export, offload, verify and repair data."
-    ),
-    "version": CommandInfo("app", "version", "Print the versions of this program and its main dependencies."),
+SUBJECTS = {
+    "Streams and ledgers": {
+        "stream": CommandInfo(
+            "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs)."
+        ),
+        "ledger": CommandInfo("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
+        "spark": CommandInfo(
+            "spark.commands", "app", "Run Apache Spark jobs: ingest, export, offload, verify and repair data."
+        ),
+    },
+    "Kafka clients": {
+        "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
+        "group": CommandInfo("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
+        "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
+        "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
+    },
+    "Servers": {
+        "localbookie": CommandInfo(
+            "local.localbookie", "localbookie", "Run a cluster of bookies on this machine until it is stopped."
+        ),
+        "bookie": CommandInfo("server", "bookie", "Run a bookie in the foreground, or several with --instances."),
+        "autorecovery": CommandInfo(
+            "server", "autorecovery", "Run the autorecovery service, which re-replicates the data of lost bookies."
+        ),
+        "broker": CommandInfo("broker", "broker", "Serve a namespace's streams as topics to Kafka clients."),
+        "console": CommandInfo("console", "console", "Serve a read-only web console for a cluster."),
+    },
+    "Operating a cluster": {
+        "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
+        "bookies": CommandInfo("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
+        "rebalance": CommandInfo(
+            "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
+        ),
+        "losses": CommandInfo(
+            "losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."
+        ),
+        "metadata": CommandInfo("metadata", "app", "Back up and restore the metadata store."),
+        "disks": CommandInfo("disks", "app", "Add, remove and restore the disks of a stopped bookie."),
+        "config": CommandInfo(
+            "configuration.command", "app", "Check a bookie's settings, or change them while it runs."
+        ),
+        "shell": CommandInfo(
+            "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
+        ),
+    },
+    "Demos and information": {
+        "demo": CommandInfo(
+            "demos.ledger",
+            "demo",
+            "Ingest real data, kill a bookie and the writer on the way, and prove that nothing was lost.",
+        ),
+        "demo-heal": CommandInfo(
+            "demos.heal",
+            "demo_heal",
+            "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
+        ),
+        "bench": CommandInfo("bench", "app", "Measure appends, reads and tailing."),
+        "version": CommandInfo("app", "version", "Print the versions of this program and its main dependencies."),
+    },
 }
+"""The commands by name, under their headings in `--help`."""
+
+COMMANDS = {name: home for commands in SUBJECTS.values() for name, home in commands.items()}
 
 
 class _LazyCommand(TyperCommand):
     """A placeholder that imports the real command when its arguments are parsed."""
 
-    def __init__(self, name: str, home: CommandInfo) -> None:
-        super().__init__(name, callback=None, help=home.help)
+    def __init__(self, name: str, home: CommandInfo, subject: str) -> None:
+        super().__init__(name, callback=None, help=home.help, rich_help_panel=subject)
         self.home = home
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
@@ -109,7 +129,11 @@ class _Commands(TyperGroup):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = {name: _LazyCommand(name, home) for name, home in COMMANDS.items()}  # Typer suggests from these
+        self.commands = {  # Typer suggests from these
+            name: _LazyCommand(name, home, subject)
+            for subject, commands in SUBJECTS.items()
+            for name, home in commands.items()
+        }
 
     def list_commands(self, _ctx: Any) -> list[str]:
         return list(COMMANDS)
@@ -136,21 +160,19 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     add_completion=True,
     context_settings=OPTIONS,
-    help="""A replicated, durable, append-only ledger store.
+    help="""A replicated, durable store for append-only streams and ledgers.
 
 Try it on this machine:
 
-  [bold]bookkeeper localbookie 3 --dir /tmp/bk[/]      three bookies; prints the metadata service URI
+  [bold]bookkeeper localbookie 3 --dir /tmp/bk[/]          three bookies
 
 In another terminal:
 
   [bold]export BOOKKEEPER_URI=sqlite:///tmp/bk/meta.db[/]
 
-  [bold]bookkeeper ledger create[/]                    prints the new ledger's id
+  [bold]seq 5 | bookkeeper stream append log --create[/]   one record per line
 
-  [bold]seq 1000 | bookkeeper ledger append 0[/]       one entry per line
-
-  [bold]bookkeeper ledger read 0[/]
+  [bold]bookkeeper stream read log[/]
 """,
 )
 

@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 import bookkeeper
-from bookkeeper.cli.app import COMMANDS, app
+from bookkeeper.cli.app import COMMANDS, SUBJECTS, app
 from bookkeeper.version import DISTRIBUTION, install_hint
 
 ROOT = Path(__file__).parents[3]
@@ -153,3 +153,10 @@ def test_make_passes_any_file_name(tmp_path: Path, target: str, command: str, fi
         check=True,
     )
     assert done.stdout.splitlines()[-1] == str([*command.split(), *([file] if file else [])])
+
+
+def test_help_lists_commands_under_headings_and_starts_with_streams() -> None:
+    shown = CliRunner().invoke(app, ["--help"]).stdout
+    assert "bookkeeper stream append" in shown
+    assert re.findall(r"─ (\w[\w ]+) ─", shown) == ["Options", *SUBJECTS]
+    assert next(iter(COMMANDS)) == "stream"
