@@ -33,6 +33,7 @@ LAYERS: dict[str, int] = {
     "metadata": 2,
     "bookie": 3,
     "client": 3,
+    "web": 3,
     "autorecovery": 4,
     "doctor": 4,
     "streams": 4,

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper import LATEST, RetentionMode, RetentionPolicy
-from bookkeeper.admin.http.messages import Request
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.simulation.workloads.broker.client import decode_batches
 from bookkeeper.spark.errors import StreamLossError
@@ -18,6 +17,7 @@ from bookkeeper.streams.names import windows
 from bookkeeper.streams.reading.starts import SequenceId, TxId
 from bookkeeper.streams.start_text import Last, resolved
 from bookkeeper.streams.topics.offsets import stream_offsets
+from bookkeeper.web.messages import Request
 
 from .broker_apis import log_dirs, partition, started, topic_of
 from .cluster import BROKER, Cluster, frozen_heap

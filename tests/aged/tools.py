@@ -5,11 +5,11 @@ import shlex
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bookkeeper.admin.http.messages import Request
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.monitor import Monitor
 from bookkeeper.console.service import _views
 from bookkeeper.console.streams import Streams
+from bookkeeper.web.messages import Request
 
 from .broker_apis import topic_of
 from .cluster import NAMESPACE, URI

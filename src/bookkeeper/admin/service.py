@@ -16,6 +16,10 @@ from ..bookie.bookie import Bookie
 from ..bookie.live_settings import LiveSettings
 from ..config import ServerConfiguration
 from ..runtime import Runtime
+from ..web.messages import Handler, Reply, Request, text
+from ..web.routes import Routes
+from ..web.security import secured_server
+from ..web.server import AdminServer
 from .api.access import Access
 from .api.bookies import BookieEndpoints
 from .api.collection import CollectionEndpoints
@@ -23,10 +27,6 @@ from .api.ledgers import LedgerEndpoints
 from .api.recovery import Background, RecoveryEndpoints
 from .api.settings import SettingsEndpoint
 from .api.this_bookie import NOT_READY, ThisBookieEndpoints
-from .http.messages import Handler, Reply, Request, text
-from .http.routes import Routes
-from .http.security import secured_server
-from .http.server import AdminServer
 from .metrics.page import Metrics
 
 log = logging.getLogger(__name__)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ..admin.http.messages import Reply, Request, text
-from ..admin.http.routes import Routes
-from ..admin.http.server import AdminServer
 from ..admin.metrics.exposition import Exposition, Windows
 from ..admin.metrics.page import METRICS
 from ..admin.metrics.process import process_metrics
 from ..errors import ConfigurationError
 from ..security.tls import expiries
 from ..streams.internal import OFFSETS_TOPIC, Endpoint
+from ..web.messages import Reply, Request, text
+from ..web.routes import Routes
+from ..web.server import AdminServer
 from .server import Broker
 
 QUANTILE_WINDOW_SECONDS = 60.0

@@ -153,8 +153,8 @@ class _Api:
     def __init__(
         self, runtime: Runtime, config: ServerConfiguration, services: Mapping[BookieId, BookieServiceInfo]
     ) -> None:
-        from ..admin.http.auth import Authenticator
-        from ..admin.http.client import HttpClient
+        from ..web.auth import Authenticator
+        from ..web.client import HttpClient
 
         self._config = config
         self._services = services

@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from ..admin.http.messages import MAX_ID, BadBodyError, Request
 from ..errors import CorruptMetadata, NoSuchLedger
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import concurrently
 from ..quorum.distribution import Distribution
+from ..web.messages import MAX_ID, BadBodyError, Request
 from .ledger_index import ALL, problems, terms_of
 from .monitor import Monitor
 from .previews import preview

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Any
 
 from .. import CorruptEntryError, EndOfStreamError, Namespace, Record, SchemaError, StalePositionError, StreamReader
-from ..admin.http.messages import BadBodyError
 from ..errors import IncorrectParameterError
 from ..runtime import Runtime
 from ..streams.internal import (
@@ -23,6 +22,7 @@ from ..streams.internal import (
     start_before,
     to_json,
 )
+from ..web.messages import BadBodyError
 from .previews import formatted, preview
 
 PAGE_SIZE = 25

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ..admin.http.auth import Authenticator
-from ..admin.http.client import HttpClient, HttpError, authority
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError
 from ..metadata.api import BookieServiceInfo, Endpoint
 from ..runtime import Runtime
 from ..types import BookieId, is_loopback
+from ..web.auth import Authenticator
+from ..web.client import HttpClient, HttpError, authority
 
 TIMEOUT_SECONDS = 4.0
 

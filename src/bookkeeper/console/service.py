@@ -11,12 +11,12 @@ from functools import partial
 from importlib.resources import files
 from typing import Any
 
-from ..admin.http.messages import JSON, BadBodyError, Handler, Reply, Request
-from ..admin.http.security import secured_server
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, InvalidStreamNameError, NamespaceNotBoundError, NoSuchLedger, StreamNotFoundError
 from ..runtime import Runtime
 from ..streams.internal import GroupNotFoundError, TopicNotFoundError
+from ..web.messages import JSON, BadBodyError, Handler, Reply, Request
+from ..web.security import secured_server
 from . import cluster, ledgers
 from .monitor import Monitor
 from .streams import Streams

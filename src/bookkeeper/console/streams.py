@@ -13,11 +13,11 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
 from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_namespace
-from ..admin.http.messages import BadBodyError, Request
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
 from ..streams.internal import DLSN, Outline, SegmentMetadata, Stream, outline, position_text, start_before
+from ..web.messages import BadBodyError, Request
 from . import records
 from .monitor import Monitor
 from .previews import PREVIEW_BYTES

@@ -12,7 +12,6 @@ from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 from .. import Namespace
-from ..admin.http.messages import Request
 from ..errors import NamespaceNotBoundError
 from ..metadata.walking import concurrently
 from ..streams.internal import (
@@ -30,6 +29,7 @@ from ..streams.internal import (
     read_groups,
     stream_offsets,
 )
+from ..web.messages import Request
 from .monitor import Monitor
 from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, part
 

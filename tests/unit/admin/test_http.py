@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.admin.http import connection, server
-from bookkeeper.admin.http.messages import FORM, Reply, Request, as_json, request_of, text
-from bookkeeper.admin.http.routes import Routes
-from bookkeeper.admin.http.server import AdminServer
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.web import connection, server
+from bookkeeper.web.messages import FORM, Reply, Request, as_json, request_of, text
+from bookkeeper.web.routes import Routes
+from bookkeeper.web.server import AdminServer
 from tests.support.http import ask
 
 

@@ -8,14 +8,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import bookkeeper
-from bookkeeper.admin.http import server
-from bookkeeper.admin.http.messages import text
-from bookkeeper.admin.http.routes import Routes
-from bookkeeper.admin.http.security import secured_server
 from bookkeeper.admin.metrics.exposition import Exposition, Windows
 from bookkeeper.bookie.stats import OpStats
 from bookkeeper.config import ClientConfiguration, ServerConfiguration
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.web import server
+from bookkeeper.web.messages import text
+from bookkeeper.web.routes import Routes
+from bookkeeper.web.security import secured_server
 from tests.support.bookie import METADATA_URI
 from tests.support.http import ask
 from tests.support.waiting import until

@@ -10,8 +10,6 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from bookkeeper.admin.http import auth
-from bookkeeper.admin.http.security import secured_server
 from bookkeeper.admin.service import _api
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.config import ServerConfiguration
@@ -19,6 +17,8 @@ from bookkeeper.doctor.findings import Severity, examine
 from bookkeeper.doctor.picture import Picture
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.web import auth
+from bookkeeper.web.security import secured_server
 from tests.support.certificates import Pki
 from tests.support.monitored import ONE_COPY, fetch, view
 from tests.support.waiting import until

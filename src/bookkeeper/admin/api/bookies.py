@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from ...errors import MetadataError
 from ...metadata.api import MetadataDriver, Mode
 from ...types import BookieId
-from ..http.messages import Handler, Reply, Request, as_json, text
+from ...web.messages import Handler, Reply, Request, as_json, text
 from ..overview import cluster_info
 from ..sizes import size_text
 from .access import Access

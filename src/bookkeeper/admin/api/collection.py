@@ -7,7 +7,7 @@ from typing import Any
 
 from ...bookie.bookie import Bookie
 from ...bookie.storage.gc.collector import GarbageCollector
-from ..http.messages import Handler, Reply, Request, as_json, text, truth
+from ...web.messages import Handler, Reply, Request, as_json, text, truth
 
 ONLY_GC = text("Not allowed method. Should be PUT to trigger GC, Or GET to get Force GC state.", 405)
 ONLY_INDEX = text(

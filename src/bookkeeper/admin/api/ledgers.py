@@ -12,7 +12,7 @@ from ...metadata.formats.ledger import serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
 from ...types import LedgerState
-from ..http.messages import Handler, Reply, Request, as_json, text
+from ...web.messages import Handler, Reply, Request, as_json, text
 from .access import Access
 
 LEDGERS_A_PAGE = 100

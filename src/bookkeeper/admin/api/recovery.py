@@ -16,7 +16,7 @@ from ...autorecovery.manual import Recovery, decommission, ledgers_of, remove_co
 from ...errors import AlreadyDisabled, AlreadyEnabled, BookKeeperError, ConfigurationError, NotInitialized
 from ...runtime import Runtime, TaskScope
 from ...types import BookieId, parse_bookie_id
-from ..http.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
+from ...web.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
 from .access import Access
 from .ledgers import NOT_GET
 

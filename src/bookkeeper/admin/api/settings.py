@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 from ...bookie.live_settings import LOG_LEVEL, LiveSettings
 from ...errors import ConfigurationError
-from ..http.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
+from ...web.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
 
 PATH = "/api/v1/config/server_config"
 MAX_KEYS = 100

@@ -10,7 +10,7 @@ from ...bookie.file_names import INDEX_SUFFIX, JOURNAL_SUFFIX, LOG_SUFFIX, curre
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError
 from ...runtime import Runtime
-from ..http.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
+from ...web.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
 from ..sanity import try_bookie
 from .access import Access
 from .ledgers import NOT_GET

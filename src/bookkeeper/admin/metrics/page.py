@@ -9,7 +9,7 @@ from ...config import ServerConfiguration
 from ...metadata.api import MetadataDriver
 from ...runtime import Runtime, TaskScope
 from ...security.tls import TlsContext, expiries
-from ..http.messages import Handler, Reply, Request, text
+from ...web.messages import Handler, Reply, Request, text
 from .autorecovery import autorecovery_metrics
 from .bookie import bookie_metrics
 from .cluster import ClusterGauges

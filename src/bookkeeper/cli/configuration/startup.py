@@ -11,7 +11,7 @@ from ...security.settings import ClientSecurity
 async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
     """Raise `ConfigurationError` if the HTTP API, autorecovery or self-repair is misconfigured. Connects nowhere."""
     if config.httpServerEnabled:
-        from ...admin.http.security import secured_server
+        from ...web.security import secured_server
 
         secured_server(runtime, config, "localhost", {})  # loads the tokens and key stores; never started
     if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 
-from ...errors import NoSuchLedger, NoSuchLedgerOnMetadataError
+from ..errors import NoSuchLedger, NoSuchLedgerOnMetadataError
 from .auth import Authenticator
 from .browsers import is_cross_site, refusal
 from .messages import BadBodyError, Handler, Reply, Request, text

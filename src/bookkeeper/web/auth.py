@@ -12,9 +12,9 @@ import logging
 import re
 from dataclasses import replace
 
-from ...config import ServerConfiguration
-from ...errors import ConfigurationError
-from ...runtime import Runtime
+from ..config import ServerConfiguration
+from ..errors import ConfigurationError
+from ..runtime import Runtime
 from .messages import Reply, Request, text
 
 log = logging.getLogger(__name__)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 
-from ...config import ServerConfiguration
-from ...errors import ConfigurationError
-from ...runtime import Runtime
-from ...security.tls import TlsContext, TlsOptions
-from ...types import is_loopback
+from ..config import ServerConfiguration
+from ..errors import ConfigurationError
+from ..runtime import Runtime
+from ..security.tls import TlsContext, TlsOptions
+from ..types import is_loopback
 from .auth import Authenticator
 from .messages import Handler
 from .routes import PROBES, Routes

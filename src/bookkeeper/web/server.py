@@ -11,9 +11,9 @@ import logging
 from collections.abc import Coroutine
 from typing import Any
 
-from ...runtime import Runtime, ServiceListener, TaskScope
-from ...runtime.tasks import guarded
-from ...security.tls import TlsContext
+from ..runtime import Runtime, ServiceListener, TaskScope
+from ..runtime.tasks import guarded
+from ..security.tls import TlsContext
 from .connection import AdminConnection
 from .routes import Routes
 from .tls import TlsStarter

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import h11
 
-from ...errors import BookKeeperError
+from ..errors import BookKeeperError
 from .messages import BadBodyError, Handler, Reply, request_of, text
 
 log = logging.getLogger(__name__)

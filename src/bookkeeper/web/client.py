@@ -8,11 +8,11 @@ from typing import cast
 
 import h11
 
-from ...config import ServerConfiguration
-from ...errors import BookKeeperError, ConfigurationError
-from ...metadata.api import Endpoint
-from ...runtime import Runtime
-from ...security.tls import TlsContext, describe
+from ..config import ServerConfiguration
+from ..errors import BookKeeperError, ConfigurationError
+from ..metadata.api import Endpoint
+from ..runtime import Runtime
+from ..security.tls import TlsContext, describe
 from .security import tls_context
 from .tls import TlsStarter
 

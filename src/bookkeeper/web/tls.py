@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-from ...security.tls import TlsContext
-from ...security.transport import TlsTransport
+from ..security.tls import TlsContext
+from ..security.transport import TlsTransport
 
 
 class TlsStarter(asyncio.Protocol):
