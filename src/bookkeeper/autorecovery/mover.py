@@ -23,7 +23,7 @@ from contextlib import suppress
 
 from ..client.context import ClientContext
 from ..client.reads.replicas import Replicas
-from ..errors import BKError, BookKeeperError, VersionConflict
+from ..errors import BKError, BookKeeperError, ServiceUnavailable, SessionLost, VersionConflict
 from ..metadata.api import LedgerLock
 from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ..types import BookieId
@@ -104,6 +104,8 @@ class Mover:
         for record, changes in reversed(self._unconfirmed):
             try:
                 await self._verify(record, changes)
+            except (ServiceUnavailable, SessionLost):
+                raise
             except (CopyMissingError, BKError) as error:
                 failure = error
                 await self._revert(record, changes)

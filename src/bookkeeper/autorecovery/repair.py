@@ -22,7 +22,6 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 
 from ..client.client import BookKeeper
@@ -37,6 +36,8 @@ from ..errors import (
     NoSuchLedgerOnMetadataError,
     NotEnoughBookiesError,
     ReadError,
+    ServiceUnavailable,
+    SessionLost,
 )
 from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
@@ -133,8 +134,12 @@ class Repair:
 
         marks = self._driver.underreplication
         if await marks.info(ledger_id) is not None:
-            with suppress(LockHeld, LockLostError, BKError):  # the mark stays for autorecovery
+            try:
                 await use_lock(self._context.runtime, await marks.acquire(ledger_id, with_mark=True), is_complete)
+            except (ServiceUnavailable, SessionLost):
+                raise
+            except (LockHeld, LockLostError, BKError):
+                pass  # the mark stays for autorecovery
 
     async def may_be_skipping(self, record: LedgerMetadata) -> bool:
         """Whether a writer may still be skipping a bookie that the ledger's mark names."""

@@ -36,7 +36,16 @@ from typing import Any
 
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
-from ..errors import BKError, BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger, NoSuchLedgerOnMetadataError
+from ..errors import (
+    BKError,
+    BookKeeperError,
+    CorruptMetadata,
+    MetadataError,
+    NoSuchLedger,
+    NoSuchLedgerOnMetadataError,
+    ServiceUnavailable,
+    SessionLost,
+)
 from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.restores import RestoreRecords
@@ -210,6 +219,8 @@ class ReplicationWorker:
                 whole = whole and not (await self._examine(ledger_id))[2]
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             whole = True
+        except (ServiceUnavailable, SessionLost):
+            raise
         except (BKError, CorruptMetadata) as error:
             self._repair.stats.exceptions[type(error).__name__] += 1
             log.warning("ledger %d cannot be repaired now: %s", ledger_id, error)
