@@ -15,8 +15,8 @@ import yaml
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.scrape import metrics_endpoint
-from bookkeeper.doctor.findings import unauthenticated_http
-from bookkeeper.doctor.picture import Picture
+from bookkeeper.doctor.checks.bookies import unauthenticated_http
+from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.runtime.ports import free_port
 from tests.support.programs import require
 from tests.support.waiting import wait_until
@@ -79,7 +79,7 @@ def test_compose_bookies_pass_doctor_and_can_be_scraped():
         for name, service in yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].items()
     }
     bookies = {name: registration(config, name, 3181, "") for name, config in configs.items() if "bookie" in name}
-    assert unauthenticated_http(Picture(services=bookies)) is None
+    assert unauthenticated_http(Snapshot(services=bookies)) is None
     endpoints = [metrics_endpoint(configs["console"], bookies, name) for name in bookies]
     (job,) = yaml.safe_load((DEPLOY / "monitoring/prometheus.yml").read_text())["scrape_configs"]
     assert [f"{each.host}:{each.port}" for each in endpoints] == job["static_configs"][0]["targets"]

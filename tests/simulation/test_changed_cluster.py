@@ -8,7 +8,7 @@ from bookkeeper.autorecovery import daemon
 from bookkeeper.client.placement import bookie_watcher
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.metadata.records.store import PERMANENT, Topic
 from bookkeeper.types import BookieId
 
@@ -62,8 +62,8 @@ def test_doctor_counts_the_ledgers_that_could_be_placed_better():
         ledgers += await closed_ledgers(s, 1, ensemble=3, write=2, ack=2)  # two racks cannot satisfy this shape
         for settings, expected in ((HALVES, [each.id for each in ledgers[:3]]), ({}, [])):
             bk = await s.connect("d", **settings)
-            picture = await s.on("d", look(bk.context.runtime, s.cluster.driver("d"), bk, lambda _: None))
-            assert picture.ledgers.misplaced.examples == expected
+            snapshot = await s.on("d", inspect_cluster(bk))
+            assert snapshot.ledgers.misplaced.examples == expected
 
     play(scenario, bookies=8)
 

@@ -5,7 +5,7 @@ import errno
 
 import pytest
 
-from bookkeeper.doctor.picture import EXAMPLES
+from bookkeeper.doctor.snapshot import EXAMPLES
 from bookkeeper.errors import MetadataError
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.simulation.faults.outages import LONG_OUTAGE

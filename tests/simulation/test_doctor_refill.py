@@ -2,8 +2,9 @@
 
 import asyncio
 
-from bookkeeper.doctor.findings import Severity, examine
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.findings import Severity
+from bookkeeper.doctor.inspection import inspect_cluster
 
 from .scenario import play
 
@@ -13,8 +14,8 @@ def test_the_doctor_warns_until_the_refill_is_complete():
         bk = await s.connect("w")
 
         async def severity():
-            picture = await s.on("w", look(bk.context.runtime, s.cluster.driver("w"), bk, lambda _: None))
-            return {finding.name: finding.severity for finding in examine(picture)}.get("bookie-refilling")
+            snapshot = await s.on("w", inspect_cluster(bk))
+            return {finding.name: finding.severity for finding in run_checks(snapshot)}.get("bookie-refilling")
 
         await s.append(await s.create(bk, 2, 2, 2))
         assert await severity() is None
@@ -35,7 +36,7 @@ def test_a_bookie_that_died_during_its_refill_counts_only_while_a_ledger_names_i
         bk = await s.connect("w")
 
         async def refilling():
-            return (await s.on("w", look(bk.context.runtime, s.cluster.driver("w"), bk, lambda _: None))).refilling
+            return (await s.on("w", inspect_cluster(bk))).refilling
 
         await s.append(await s.create(bk, 2, 2, 2))
         s.cut("b1", "b2")

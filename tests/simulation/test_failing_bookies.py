@@ -8,8 +8,9 @@ from bookkeeper.autorecovery.diagnosis import judge, look_into
 from bookkeeper.client.adds import metadata_changes, pacing
 from bookkeeper.client.wire import pool
 from bookkeeper.client.wire.identity import Target
-from bookkeeper.doctor.findings import Severity, examine
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.findings import Severity
+from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import AddEntryQuorumTimeoutError, BookKeeperError, NotEnoughBookiesError, SecurityError
 from bookkeeper.metadata.records.store import Topic
 from bookkeeper.simulation.checkers.history import Violation
@@ -35,9 +36,9 @@ def refuse(s, *names, refused=True):
 
 async def findings(s):
     bk = await s.connect("doctor")
-    picture = await s.on("doctor", look(bk.context.runtime, s.cluster.driver("doctor"), bk, lambda _: None))
+    snapshot = await s.on("doctor", inspect_cluster(bk))
     await s.on("doctor", bk.close())
-    return {finding.name: finding for finding in examine(picture)}
+    return {finding.name: finding for finding in run_checks(snapshot)}
 
 
 # --- reused addresses ---

@@ -10,8 +10,9 @@ from bookkeeper.autorecovery.unrecoverable import Unrecoverable
 from bookkeeper.client.reads.replicas import Replicas, Reply
 from bookkeeper.client.wire.results import READ
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.doctor.findings import Severity, examine
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.findings import Severity
+from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.lost_entries import lost_entries
 from bookkeeper.metadata.records.store import Topic
@@ -35,8 +36,8 @@ async def listed(s, ledgers):
 
 async def problems(s):
     bk = await s.connect("d")
-    picture = await s.on("d", look(bk.context.runtime, s.cluster.driver("d"), bk, lambda _: None))
-    return {each.name for each in examine(picture) if each.severity > Severity.NOTE}
+    snapshot = await s.on("d", inspect_cluster(bk))
+    return {each.name for each in run_checks(snapshot) if each.severity > Severity.NOTE}
 
 
 async def readable(s, writer):

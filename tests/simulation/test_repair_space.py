@@ -6,8 +6,8 @@ import pytest
 
 from bookkeeper.autorecovery.space import Space
 from bookkeeper.bookie.storage.engines import DB
-from bookkeeper.doctor.findings import examine
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.api import DiskUsage
 from bookkeeper.simulation.world.disk import SimulatedFiles, Volume
@@ -57,7 +57,7 @@ def disks(monkeypatch):
 
 
 async def finding_names(op):
-    return {each.name for each in examine(await op.do(look(op.bk.context.runtime, op.driver, op.bk, lambda _: None)))}
+    return {each.name for each in run_checks(await op.do(inspect_cluster(op.bk)))}
 
 
 async def ledgers_on(s, bookies, count, **shape):

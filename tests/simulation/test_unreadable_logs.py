@@ -10,8 +10,8 @@ from bookkeeper.bookie.repair.log_checks import LogChecks
 from bookkeeper.bookie.repair.validation import ids_only
 from bookkeeper.bookie.storage.entry_log.format import HEADER_SIZE
 from bookkeeper.bookie.storage.index_files.catalog import CATALOG
-from bookkeeper.doctor.findings import examine
-from bookkeeper.doctor.look import look
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NoEntryError
 from bookkeeper.simulation.world import disk as disk_module
 
@@ -85,8 +85,8 @@ async def read(s, key):
 
 
 async def findings(s, bk):
-    picture = await s.on("w", look(bk.context.runtime, s.cluster.driver("w"), bk, lambda _: None))
-    return {finding.name for finding in examine(picture)}
+    snapshot = await s.on("w", inspect_cluster(bk))
+    return {finding.name for finding in run_checks(snapshot)}
 
 
 async def with_bad_sector(s, bad_sectors):

@@ -41,7 +41,7 @@ READERS = {
     "broker/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
     "cli/shell/autorecovery.py": "when checks of the auditor count as long ago, because an operator says so",
     "client/client.py": "a ledger's time of creation, for display",
-    "doctor/look.py": "how long a ledger has been open or marked, for display",
+    "doctor/inspection.py": "how long a ledger has been open or marked, for display",
     "bookie/storage/gc/store_guard.py": "a lower bound of its own sequence number; names a hold",
     "cli/metadata/backup.py": "when a backup was taken, for display",
     "cli/metadata/restore.py": "names a hold; compared for equality only",

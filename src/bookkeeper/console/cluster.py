@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from ..doctor.findings import Finding, Severity, examine
+from ..doctor.checks import run_checks
+from ..doctor.findings import Finding, Severity
 from ..metadata import configured_service_uri
 from ..types import BookieId
 from ..version import __version__
@@ -17,7 +18,7 @@ from .traffic import combine
 
 def status(monitor: Monitor) -> dict[str, Any]:
     """Return the cluster status for the header of every view."""
-    picture, scan = monitor.picture, monitor.scan
+    snapshot, scan = monitor.snapshot, monitor.scan
     worst = max((finding.severity for finding in findings(monitor)), default=Severity.NOTE)
     complete = scan.finished is not None and monitor.marks is not None
     return {
@@ -26,7 +27,7 @@ def status(monitor: Monitor) -> dict[str, Any]:
         "interval": monitor.interval,
         "health": worst.name.lower() if worst > Severity.NOTE else "healthy" if complete else "checking",
         "store_error": monitor.store_error,
-        "age": None if picture is None else max(0, monitor.runtime.wall_ms() - picture.now_ms) / 1000,
+        "age": None if snapshot is None else max(0, monitor.runtime.wall_ms() - snapshot.now_ms) / 1000,
         "scanned": scan.ledgers.count,
         "scan_age": None if scan.finished is None else monitor.runtime.now() - scan.finished,
         "scan_outdated": scan.available != monitor.available,
@@ -36,11 +37,11 @@ def status(monitor: Monitor) -> dict[str, Any]:
 def findings(monitor: Monitor) -> list[Finding]:
     """Return the findings of `doctor` and of the console itself, the worst first."""
     found = list(_own_findings(monitor))
-    if monitor.picture is not None:
-        picture = replace(monitor.picture, ledgers=monitor.scan.ledgers)
+    if monitor.snapshot is not None:
+        snapshot = replace(monitor.snapshot, ledgers=monitor.scan.ledgers)
         if monitor.marks is not None:
-            picture.marked, picture.oldest_mark_ms = monitor.marks.marked, monitor.marks.oldest_mark_ms
-        found += examine(picture)
+            snapshot.marked, snapshot.oldest_mark_ms = monitor.marks.marked, monitor.marks.oldest_mark_ms
+        found += run_checks(snapshot)
     return sorted(found, key=lambda finding: -finding.severity)
 
 
@@ -66,13 +67,13 @@ def _own_findings(monitor: Monitor) -> Iterator[Finding]:
 
 
 def overview(monitor: Monitor) -> dict[str, Any]:
-    picture, marks, scan = monitor.picture, monitor.marks, monitor.scan
+    snapshot, marks, scan = monitor.snapshot, monitor.marks, monitor.scan
     repair = None
-    if picture is not None and marks is not None:
+    if snapshot is not None and marks is not None:
         repair = {
-            "enabled": picture.repair_enabled,
-            "auditor": picture.auditor,
-            "delay": picture.delay,
+            "enabled": snapshot.repair_enabled,
+            "auditor": snapshot.auditor,
+            "delay": snapshot.delay,
             "marked": marks.marked.count,
             "peak": max(marks.marked.count, min(monitor.peak_marks, scan.ledgers.count)),  # some may be deleted
             "oldest_ms": marks.oldest_mark_ms,
@@ -94,21 +95,21 @@ def overview(monitor: Monitor) -> dict[str, Any]:
 
 
 def bookies(monitor: Monitor) -> dict[str, Any]:
-    known = monitor.picture.cookies | monitor.available if monitor.picture else frozenset()
+    known = monitor.snapshot.cookies | monitor.available if monitor.snapshot else frozenset()
     return {"bookies": [_bookie(monitor, bookie) for bookie in sorted(known)]}
 
 
 def _bookie(monitor: Monitor, bookie: BookieId) -> dict[str, Any]:
-    picture = monitor.picture
-    assert picture is not None
-    seen, metrics = picture.bookies.get(bookie), monitor.metrics.get(bookie, BookieMetrics())
+    snapshot = monitor.snapshot
+    assert snapshot is not None
+    seen, metrics = snapshot.bookies.get(bookie), monitor.metrics.get(bookie, BookieMetrics())
     properties = monitor.services[bookie].properties if bookie in monitor.services else {}
     disks = metrics.sample.disks if metrics.sample else {}
     return {
         "id": bookie,
         "state": monitor.state(bookie),
-        "auditor": bookie == picture.auditor,
-        "refilling": bookie in picture.refilling,
+        "auditor": bookie == snapshot.auditor,
+        "refilling": bookie in snapshot.refilling,
         "rack": monitor.racks.get(bookie),
         "engine": properties.get("ledgerStorage"),
         "version": properties.get("version"),

@@ -6,7 +6,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 
-from ..doctor.copies import copies_left
+from ..doctor.replicas import replicas_left
 from ..errors import CorruptMetadata
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
@@ -27,7 +27,7 @@ def problems(record: LedgerMetadata | CorruptMetadata, available: Collection[Boo
         return ["corrupt-metadata"]
     if all(bookie in available for members in record.ensembles.values() for bookie in members):
         return []
-    copies = copies_left(record, available)
+    copies = replicas_left(record, available)
     conditions = {
         "unreadable": copies.fewest == 0,
         "unrecoverable": not copies.recoverable,

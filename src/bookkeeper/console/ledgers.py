@@ -43,7 +43,7 @@ async def search(monitor: Monitor, request: Request) -> dict[str, Any]:
         ],
         "next": None if following is None else str(following),
         "partial": bool(query) and not index.has_all_values,
-        "bookies": sorted(monitor.available | monitor.picture.cookies) if monitor.picture else [],
+        "bookies": sorted(monitor.available | monitor.snapshot.cookies) if monitor.snapshot else [],
     }
 
 

@@ -19,9 +19,9 @@ from ..admin.api.access import Access
 from ..admin.metrics.store import StoreMonitor
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
-from ..doctor.look import look_at_cluster, look_at_marks, sort_in
+from ..doctor.inspection import classify, inspect_repair_queue, inspect_status
 from ..doctor.misplacement import Misplacement
-from ..doctor.picture import Ledgers, Picture
+from ..doctor.snapshot import LedgerStats, Snapshot
 from ..errors import BookKeeperError, ServiceUnavailable
 from ..metadata.api import BookieServiceInfo, MetadataDriver
 from ..metadata.walking import records
@@ -50,7 +50,7 @@ class Scan:
     available: frozenset[BookieId] = frozenset()
     marked: int = 0
     index: LedgerIndex = field(default_factory=LedgerIndex)
-    ledgers: Ledgers = field(default_factory=Ledgers)
+    ledgers: LedgerStats = field(default_factory=LedgerStats)
     finished: float | None = None
     duration: float = 0.0
 
@@ -81,12 +81,12 @@ class Monitor:
         self.requested_at = runtime.now()
         self.errors: dict[str, str] = {}
         """Why the last step of a loop failed, by the loop's name."""
-        self.picture: Picture | None = None
+        self.snapshot: Snapshot | None = None
         """Without marks and ledgers."""
         self.services: dict[BookieId, BookieServiceInfo] = {}
         """The last known registration of each bookie, including those that are down."""
         self.racks: dict[BookieId, str] = {}
-        self.marks: Picture | None = None
+        self.marks: Snapshot | None = None
         self.peak_marks = 0
         """The longest repair queue since it was last empty."""
         self.scan = Scan()
@@ -113,7 +113,7 @@ class Monitor:
 
     @property
     def available(self) -> frozenset[BookieId]:
-        return self.picture.writable | self.picture.read_only if self.picture else frozenset()
+        return self.snapshot.writable | self.snapshot.read_only if self.snapshot else frozenset()
 
     async def connection(self) -> tuple[MetadataDriver, BookKeeper]:
         """Return the driver and the client after the first poll. Raises `ServiceUnavailable` during an outage."""
@@ -123,14 +123,14 @@ class Monitor:
         return self._opened
 
     def state(self, bookie: BookieId) -> str:
-        picture = self.picture
-        if picture is None or bookie not in picture.bookies:
+        snapshot = self.snapshot
+        if snapshot is None or bookie not in snapshot.bookies:
             return "down"
-        if bookie in picture.health and picture.health[bookie].stalled:
+        if bookie in snapshot.health and snapshot.health[bookie].stalled:
             return "disk hangs"
-        if picture.bookies[bookie].seconds is None:
+        if snapshot.bookies[bookie].seconds is None:
             return "unresponsive"
-        return "read-only" if bookie in picture.read_only else "writable"
+        return "read-only" if bookie in snapshot.read_only else "writable"
 
     async def _repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -151,12 +151,12 @@ class Monitor:
     async def _poll(self) -> None:
         try:
             async with asyncio.timeout(POLL_TIMEOUT_SECONDS):
-                self._opened = driver, client = await self._access.open()
-                self.picture = picture = await look_at_cluster(self.runtime, driver, client)
+                self._opened = _, client = await self._access.open()
+                self.snapshot = snapshot = await inspect_status(client)
         finally:
             self._polled.set()
-        known = picture.cookies | self.available
-        self.services = {key: info for key, info in (self.services | picture.services).items() if key in known}
+        known = snapshot.cookies | self.available
+        self.services = {key: info for key, info in (self.services | snapshot.services).items() if key in known}
         self.racks = {bookie: client.context.placement.location(bookie) for bookie in self.services}
 
     async def _scrape(self) -> None:
@@ -179,10 +179,10 @@ class Monitor:
 
     async def _count(self) -> None:
         driver, _ = await self.connection()
-        started, marks = self.runtime.now(), Picture()
+        started, marks = self.runtime.now(), Snapshot()
         if started < self._marks_due:
             return
-        await look_at_marks(driver, marks)
+        await inspect_repair_queue(driver, marks)
         self.marks = marks
         self.peak_marks = max(self.peak_marks, marks.marked.count) if marks.marked.count else 0
         now = self.runtime.now()
@@ -202,7 +202,7 @@ class Monitor:
         outages, misplaced = self._store.outages, Misplacement(client.context.placement, scan.available)
         async with aclosing(records(driver.ledgers)) as found:
             async for ledger_id, record in found:
-                sort_in(scan.ledgers, ledger_id, record, scan.available, misplaced)
+                classify(scan.ledgers, ledger_id, record, scan.available, misplaced)
                 scan.index.add(ledger_id, terms_of(record, scan.available))
         scan.finished = self.runtime.now()
         # Time spent waiting for the store says nothing about the cost of a scan.

@@ -1,4 +1,5 @@
-"""Diagnoses a cluster, and suggests a remedy for each problem.
+"""Diagnoses a cluster's bookies and ledgers, and suggests a remedy for each problem.
 
-The cluster's state is read once, without changing anything. Each kind of finding is a pure function of that state.
+An inspection reads the cluster's state into a snapshot, without changing anything. Each check is a pure function of
+that snapshot. `Admin.diagnose` adds the checks of streams and topics.
 """

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from ..client.placement.usage import capacities
 from ..types import BookieId, is_loopback
-from .picture import Picture
+from .snapshot import Snapshot
 
 
 class Shortage(NamedTuple):
@@ -18,48 +18,50 @@ class Shortage(NamedTuple):
     room: int
 
 
-def worst_shortage(picture: Picture) -> Shortage | None:
+def worst_shortage(snapshot: Snapshot) -> Shortage | None:
     """Find the machine whose loss would leave the most bytes without room, if there is one.
 
     A machine is skipped if the rest could not form an ensemble, because nothing is copied then.
     """
-    if (room := _room(picture)) is None:
+    if (room := _room(snapshot)) is None:
         return None
-    total_room, ledgers = sum(room.values()), picture.ledgers
+    total_room, ledgers = sum(room.values()), snapshot.ledgers
     found = [
         Shortage(machine, sum(ledgers.stored[each] for each in lost), total_room - sum(room[each] for each in lost))
-        for machine, lost in _machines(picture).items()
-        if len(picture.bookies) - len(lost) >= ledgers.newest_width
+        for machine, lost in _machines(snapshot).items()
+        if len(snapshot.bookies) - len(lost) >= ledgers.newest_width
     ]
     return max((each for each in found if each.needed > each.room), key=lambda s: s.needed - s.room, default=None)
 
 
-def present_shortage(picture: Picture) -> Shortage | None:
+def present_shortage(snapshot: Snapshot) -> Shortage | None:
     """Compare the replicas of the bookies that are down with the room on the others, if those can form an ensemble."""
-    ledgers, room = picture.ledgers, _room(picture)
-    down = sorted(ledgers.bookies.difference(picture.bookies))
+    ledgers, room = snapshot.ledgers, _room(snapshot)
+    down = sorted(ledgers.bookies.difference(snapshot.bookies))
     if room is None or len(room) < ledgers.newest_width:
         return None
     shortage = Shortage(", ".join(down), sum(ledgers.stored[each] for each in down), sum(room.values()))
     return shortage if shortage.needed > shortage.room else None
 
 
-def _room(picture: Picture) -> dict[BookieId, int] | None:
-    """The bytes that repair may add to each running bookie; None if one has not reported its disks."""
-    if not all(seen.total for seen in picture.bookies.values()):
+def _room(snapshot: Snapshot) -> dict[BookieId, int] | None:
+    """Return the bytes that repair may add to each running bookie, or None if one has not reported its disks."""
+    if not all(probe.total for probe in snapshot.bookies.values()):
         return None
-    sizes = capacities({bookie: seen.total for bookie, seen in picture.bookies.items()}, picture.services)
+    sizes = capacities({bookie: probe.total for bookie, probe in snapshot.bookies.items()}, snapshot.services)
     return {
-        bookie: round(max(picture.worth.full - seen.used, 0) * sizes[bookie]) if bookie in picture.writable else 0
-        for bookie, seen in picture.bookies.items()
+        bookie: round(max(snapshot.thresholds.disk_full - probe.used, 0) * sizes[bookie])
+        if bookie in snapshot.writable
+        else 0
+        for bookie, probe in snapshot.bookies.items()
     }
 
 
-def _machines(picture: Picture) -> dict[str, list[BookieId]]:
+def _machines(snapshot: Snapshot) -> dict[str, list[BookieId]]:
     """Group the running bookies by host. If they all share one, each counts as a machine."""
     hosts = defaultdict(list)
-    for bookie in sorted(picture.bookies):
-        endpoint = info.bookie_rpc() if (info := picture.services.get(bookie)) else None
+    for bookie in sorted(snapshot.bookies):
+        endpoint = info.bookie_rpc() if (info := snapshot.services.get(bookie)) else None
         host = endpoint.host if endpoint else bookie.rpartition(":")[0] or bookie
         hosts["localhost" if is_loopback(host) else host].append(bookie)
-    return hosts if len(hosts) > 1 else {bookie: [bookie] for bookie in sorted(picture.bookies)}
+    return hosts if len(hosts) > 1 else {bookie: [bookie] for bookie in sorted(snapshot.bookies)}

@@ -13,7 +13,7 @@ from ..types import BookieId, Quorums
 
 
 class Misplacement:
-    """Judges ledgers by the bookies that are `available`. Use one per scan: it remembers its verdicts."""
+    """A predicate that is true for misplaced ledgers. It caches its results, so create one for each scan."""
 
     def __init__(self, placement: Placement, available: Collection[BookieId]) -> None:
         self._placement = placement

@@ -8,7 +8,7 @@ import pytest
 from bookkeeper import BookieGroups
 from bookkeeper.autorecovery.rebalancing.rebalancer import Rebalancer
 from bookkeeper.bookie.storage.engines import DB, SORTED
-from bookkeeper.doctor import findings
+from bookkeeper.doctor.checks import repair
 from bookkeeper.errors import InvalidCookieError
 from bookkeeper.runtime import DiskUsage
 from bookkeeper.runtime.ports import free_port
@@ -155,7 +155,7 @@ async def test_a_ledger_returns_to_its_group(op):
 
 @follows("unbalanced")
 async def test_a_new_bookie_gets_its_share(op, monkeypatch):
-    monkeypatch.setattr(findings, "UNBALANCED", 1e-15)
+    monkeypatch.setattr(repair, "UNBALANCED", 1e-15)
     await op.add()
     for _ in range(4):
         await op.write()

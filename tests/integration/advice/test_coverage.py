@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import bookkeeper
-from bookkeeper.doctor.findings import examine
+from bookkeeper.doctor.checks import run_checks
 from tests.unit.doctor.test_doctor import CASES
 
 from . import test_acls, test_cluster, test_data, test_streams
@@ -23,7 +23,7 @@ WITHOUT_COMMAND = {
 
 def constructions():
     """Yield the name and the source text of every finding."""
-    for path in (*SOURCE.glob("doctor/*.py"), *SOURCE.glob("cli/doctor/*.py")):
+    for path in (*SOURCE.glob("doctor/checks/*.py"), *SOURCE.glob("cli/doctor/*.py")):
         for call in ast.walk(ast.parse(path.read_text())):
             if isinstance(call, ast.Call) and getattr(call.func, "id", "") in ("Finding", "_ledgers"):
                 arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
@@ -39,6 +39,6 @@ def test_the_advice_of_every_finding_is_followed():
 
 
 def test_the_exempt_findings_name_no_command():
-    printed = [(name, examine(picture)[0].advice) for name, (picture, _) in CASES.items()]
+    printed = [(name, run_checks(snapshot)[0].advice) for name, (snapshot, _) in CASES.items()]
     naming = {name for name, text in (*constructions(), *printed) if re.search(r"`bookkeeper |_command\(", text)}
     assert not naming & WITHOUT_COMMAND

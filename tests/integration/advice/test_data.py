@@ -10,7 +10,7 @@ import bookkeeper
 from bookkeeper.bookie.repair import former_disks
 from bookkeeper.bookie.repair.salvage import Salvage
 from bookkeeper.bookie.storage.gc import store_guard
-from bookkeeper.doctor import findings
+from bookkeeper.doctor.checks import ledgers as ledger_checks
 
 from .operator import ENTRIES, follows
 
@@ -170,7 +170,7 @@ async def test_a_false_alarm_is_dismissed(op, monkeypatch):
 
 @follows("open-ledgers")
 async def test_an_abandoned_ledger_is_closed(op, monkeypatch):
-    monkeypatch.setattr(findings, "OLD_LEDGER_SECONDS", 0)
+    monkeypatch.setattr(ledger_checks, "OLD_LEDGER_SECONDS", 0)
     await op.add()
     ledger_id = await op.write(closed=False)
     await (await op.advice("open-ledgers")).run("ledger read", LEDGER=ledger_id)

@@ -13,8 +13,9 @@ import pytest
 from bookkeeper.admin.service import _api
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.doctor.findings import Severity, examine
-from bookkeeper.doctor.picture import Picture
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.findings import Severity
+from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.web import auth
@@ -193,5 +194,5 @@ async def test_the_log_and_doctor_warn_about_an_exposed_api(tokens, https, caplo
         server_for(settings, host)  # not started
         assert ("has no authentication" in caplog.text) == exposed
         config = ServerConfiguration.from_mapping({"httpServerEnabled": True, "httpServerHost": host, **settings})
-        found = examine(Picture(services={"b1": registration(config, "b1.invalid", 3181, "DbLedgerStorage")}))
+        found = run_checks(Snapshot(services={"b1": registration(config, "b1.invalid", 3181, "DbLedgerStorage")}))
         assert (("http-unauthenticated", Severity.WARNING) in [(f.name, f.severity) for f in found]) == exposed

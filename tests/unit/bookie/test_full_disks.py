@@ -18,8 +18,8 @@ from bookkeeper.bookie.storage.gc import stepwise
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.bookie.storage.gc.policy import Pressure
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.doctor.findings import disk_full
-from bookkeeper.doctor.picture import Picture
+from bookkeeper.doctor.checks.disks import disk_full
+from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.errors import FatalBookieError
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import rocks
@@ -170,7 +170,7 @@ async def test_a_full_journal_disk_allows_restarts_and_fences_and_doctor_names_i
     async with running_bookie(tmp_path, runtime) as bookie:
 
         async def finding():
-            return disk_full(Picture(disks=await read_reports(bookie.metadata, [bookie.bookie_id], runtime.wall_ms())))
+            return disk_full(Snapshot(disks=await read_reports(bookie.metadata, [bookie.bookie_id], runtime.wall_ms())))
 
         async def cleared():
             return await finding() is None

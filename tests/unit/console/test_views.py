@@ -203,14 +203,14 @@ def test_previews_are_bounded_and_do_not_split_characters():
 
 
 async def test_a_hanging_disk_and_an_expiring_certificate_are_shown(monitored, monkeypatch):
-    look = monitor.look_at_cluster
+    inspect = monitor.inspect_status
 
     async def unhealthy(*arguments):
-        picture = await look(*arguments)
-        picture.health = {"b1": Health(stalled=["/journal"], certificates={"b1.pem": picture.now_ms + 3_600_000})}
-        return picture
+        snapshot = await inspect(*arguments)
+        snapshot.health = {"b1": Health(stalled=["/journal"], certificates={"b1.pem": snapshot.now_ms + 3_600_000})}
+        return snapshot
 
-    monkeypatch.setattr(monitor, "look_at_cluster", unhealthy)
+    monkeypatch.setattr(monitor, "inspect_status", unhealthy)
     await monitored.bookie("b1")
     data = await view(f"{await monitored.console()}api/cluster", lambda data: data["bookies"])
     assert (data["bookies"][0]["state"], data["status"]["health"]) == ("disk hangs", "danger")

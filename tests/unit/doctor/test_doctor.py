@@ -18,10 +18,12 @@ from bookkeeper.bookie.node.health import Health
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.shell import COMMANDS
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.doctor.copies import copies_left
-from bookkeeper.doctor.findings import CHECKS, Finding, Severity, examine, repair_needs_space
-from bookkeeper.doctor.look import look, sort_in
-from bookkeeper.doctor.picture import EXAMPLES, BookieSeen, Kind, Ledgers, Picture, Worth
+from bookkeeper.doctor.checks import CHECKS, run_checks
+from bookkeeper.doctor.checks.repair import repair_needs_space
+from bookkeeper.doctor.findings import Finding, Severity
+from bookkeeper.doctor.inspection import classify, inspect_cluster
+from bookkeeper.doctor.replicas import replicas_left
+from bookkeeper.doctor.snapshot import EXAMPLES, LedgerStats, LedgerTally, Probe, Snapshot, Thresholds
 from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
@@ -35,11 +37,11 @@ from tests.support.fake_bookie import FakeCluster
 A, B, C, D = (BookieId(f"b{n}:3181") for n in range(4))
 BOOKIES = (A, B, C, D)
 DAY_MS = 24 * 3600 * 1000
-SOUND = Picture(
+SOUND = Snapshot(
     now_ms=100 * DAY_MS,
     writable=frozenset((A, B, C)),
     cookies=frozenset((A, B, C)),
-    bookies=dict.fromkeys((A, B, C), BookieSeen(0.001, 100, 60)),
+    bookies=dict.fromkeys((A, B, C), Probe(0.001, 100, 60)),
     auditor=A,
 )
 
@@ -73,7 +75,7 @@ def test_copies_are_those_of_the_entry_that_has_the_fewest(record: LedgerMetadat
         sum(record.ensemble_at(entry)[index] in there for index in distribution.write_set(entry))
         for entry in range(end)
     ]
-    found = copies_left(record, there)
+    found = replicas_left(record, there)
     assert found.fewest == min(counts, default=record.write_quorum)
     _, ensemble = record.last_ensemble
     missing = [sum(ensemble[index] not in there for index in each) for each in distribution.write_sets]
@@ -83,50 +85,50 @@ def test_copies_are_those_of_the_entry_that_has_the_fewest(record: LedgerMetadat
 
 
 def test_ledgers_are_sorted_by_what_there_is_to_say() -> None:
-    found = Ledgers()
+    found = LedgerStats()
     everything = frozenset(BOOKIES)
     closed = ledger({0: (A, B, C)}, 3, 2, last=9)
-    sort_in(found, 1, closed, everything)
-    sort_in(found, 2, closed, frozenset((A, B)))
-    sort_in(found, 3, closed, frozenset((A,)))
-    sort_in(found, 4, closed, frozenset((D,)))
-    sort_in(found, 6, CorruptMetadata("no sense"), everything)
+    classify(found, 1, closed, everything)
+    classify(found, 2, closed, frozenset((A, B)))
+    classify(found, 3, closed, frozenset((A,)))
+    classify(found, 4, closed, frozenset((D,)))
+    classify(found, 6, CorruptMetadata("no sense"), everything)
     still_open = replace(ledger({0: (A, B, C)}, 3, 2), ctime=17)
-    sort_in(found, 7, still_open, everything)
-    sort_in(found, 8, replace(still_open, ctime=5), frozenset((A,)))
+    classify(found, 7, still_open, everything)
+    classify(found, 8, replace(still_open, ctime=5), frozenset((A,)))
     assert (found.count, found.oldest_open_ms, found.widest) == (7, 5, 3)
     kinds = {name: getattr(found, name).examples for name in ("open", "unreadable", "unrecoverable", "corrupt")}
     assert kinds == {"open": [7, 8], "unreadable": [4], "unrecoverable": [8], "corrupt": [6]}
-    assert (found.short.examples, found.last_copy.examples) == ([2], [3, 8])
+    assert (found.under_replicated.examples, found.last_copy.examples) == ([2], [3, 8])
 
 
-def kind(*ledgers: int) -> Kind:
-    found = Kind()
+def kind(*ledgers: int) -> LedgerTally:
+    found = LedgerTally()
     for each in ledgers:
         found.add(each)
     return found
 
 
-SLOW = SOUND.bookies | {B: BookieSeen(2.0, 100, 60)}
+SLOW = SOUND.bookies | {B: Probe(2.0, 100, 60)}
 
 
-def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Picture:
+def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Snapshot:
     """A cluster of bookies with 100 bytes each, whose ledgers have ensembles of `width`."""
-    names, ledgers = frozenset(stored), Ledgers(newest_width=width, stored=Counter(stored), bookies=set(stored))
-    bookies = dict.fromkeys(stored, BookieSeen(0.001, 100, 100 - used))
+    names, ledgers = frozenset(stored), LedgerStats(newest_width=width, stored=Counter(stored), bookies=set(stored))
+    bookies = dict.fromkeys(stored, Probe(0.001, 100, 100 - used))
     return replace(SOUND, writable=names, cookies=names, bookies=bookies, ledgers=ledgers)
 
 
-CASES: dict[str, tuple[Picture, Severity]] = {
-    "not-initialised": (Picture(initialised=False), Severity.DANGER),
+CASES: dict[str, tuple[Snapshot, Severity]] = {
+    "not-initialised": (Snapshot(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
     "restore-suspected": (replace(SOUND, restore=HoldStatus(Versioned(Hold("a", 1, [0]), 0), {}, [D])), Severity.NOTE),
-    "unreadable": (replace(SOUND, ledgers=Ledgers(unreadable=kind(4))), Severity.DANGER),
-    "unrecoverable": (replace(SOUND, ledgers=Ledgers(unrecoverable=kind(4))), Severity.DANGER),
-    "corrupt-metadata": (replace(SOUND, ledgers=Ledgers(corrupt=kind(4))), Severity.DANGER),
-    "silent-bookies": (replace(SOUND, bookies=SOUND.bookies | {B: BookieSeen(None)}), Severity.DANGER),
+    "unreadable": (replace(SOUND, ledgers=LedgerStats(unreadable=kind(4))), Severity.DANGER),
+    "unrecoverable": (replace(SOUND, ledgers=LedgerStats(unrecoverable=kind(4))), Severity.DANGER),
+    "corrupt-metadata": (replace(SOUND, ledgers=LedgerStats(corrupt=kind(4))), Severity.DANGER),
+    "silent-bookies": (replace(SOUND, bookies=SOUND.bookies | {B: Probe(None)}), Severity.DANGER),
     "no-bookies": (replace(SOUND, writable=frozenset(), cookies=frozenset()), Severity.DANGER),
-    "too-few-bookies": (replace(SOUND, ledgers=Ledgers(widest=4)), Severity.DANGER),
+    "too-few-bookies": (replace(SOUND, ledgers=LedgerStats(widest=4)), Severity.DANGER),
     "entries-lost": (replace(SOUND, health={A: Health(unrestored_count=1, unrestored=[4])}), Severity.DANGER),
     "disk-stalled": (replace(SOUND, health={A: Health(stalled=["/journal"])}), Severity.DANGER),
     "disk-failed": (replace(SOUND, health={A: Health(substitutes={"/d1": "/d2/substitute"})}), Severity.WARNING),
@@ -136,29 +138,30 @@ CASES: dict[str, tuple[Picture, Severity]] = {
     "settings-changed": (replace(SOUND, health={A: Health(changed_settings={"gcWaitTime": "1"})}), Severity.NOTE),
     "out-of-inodes": (replace(SOUND, health={A: Health(without_inodes=["/data"])}), Severity.WARNING),
     "certificate-expiry": (replace(SOUND, health={A: Health(certificates={"a.pem": 113 * DAY_MS})}), Severity.WARNING),
-    "misplaced": (replace(SOUND, ledgers=Ledgers(misplaced=kind(4))), Severity.WARNING),
-    "outside-groups": (replace(SOUND, ledgers=Ledgers(outside_groups=kind(4))), Severity.WARNING),
+    "misplaced": (replace(SOUND, ledgers=LedgerStats(misplaced=kind(4))), Severity.WARNING),
+    "outside-groups": (replace(SOUND, ledgers=LedgerStats(outside_groups=kind(4))), Severity.WARNING),
     "small-groups": (
-        replace(SOUND, groups={A: ["ssd"], B: ["hdd"]}, ledgers=Ledgers(group_widths={BookieGroups("ssd"): 2})),
+        replace(SOUND, groups={A: ["ssd"], B: ["hdd"]}, ledgers=LedgerStats(group_widths={BookieGroups("ssd"): 2})),
         Severity.WARNING,
     ),
-    "unbalanced": (replace(SOUND, ledgers=Ledgers(stored=Counter({A: SOUND.bookies[A].total // 2}))), Severity.NOTE),
+    "unbalanced": (
+        replace(SOUND, ledgers=LedgerStats(stored=Counter({A: SOUND.bookies[A].total // 2}))),
+        Severity.NOTE,
+    ),
     "rebalancing": (replace(SOUND, rebalance=RebalanceStatus(), rebalancing=True), Severity.NOTE),
     "rebalance-interrupted": (replace(SOUND, rebalance=RebalanceStatus()), Severity.NOTE),
-    "last-copy": (replace(SOUND, ledgers=Ledgers(last_copy=kind(4))), Severity.WARNING),
-    "under-replicated": (replace(SOUND, ledgers=Ledgers(short=kind(4))), Severity.WARNING),
+    "last-copy": (replace(SOUND, ledgers=LedgerStats(last_copy=kind(4))), Severity.WARNING),
+    "under-replicated": (replace(SOUND, ledgers=LedgerStats(under_replicated=kind(4))), Severity.WARNING),
     "lost-bookies": (replace(SOUND, cookies=frozenset(BOOKIES)), Severity.WARNING),
     "no-cookie": (replace(SOUND, cookies=frozenset((A, B))), Severity.WARNING),
     "bookie-refilling": (replace(SOUND, refilling=frozenset((A,))), Severity.WARNING),
     "slow-bookies": (replace(SOUND, bookies=SLOW), Severity.WARNING),
     "read-only": (
-        replace(
-            SOUND, read_only=frozenset((D,)), cookies=frozenset(BOOKIES), bookies=SOUND.bookies | {D: BookieSeen(0.1)}
-        ),
+        replace(SOUND, read_only=frozenset((D,)), cookies=frozenset(BOOKIES), bookies=SOUND.bookies | {D: Probe(0.1)}),
         Severity.WARNING,
     ),
     "disk-full": (replace(SOUND, disks={A: [DiskReport(100, 1, True, ["ledger"], ["/data"])]}), Severity.WARNING),
-    "handshake-failed": (replace(SOUND, bookies={B: BookieSeen(None, refusal="expired")}), Severity.DANGER),
+    "handshake-failed": (replace(SOUND, bookies={B: Probe(None, handshake_error="expired")}), Severity.DANGER),
     "http-unauthenticated": (
         replace(
             SOUND,
@@ -168,7 +171,7 @@ CASES: dict[str, tuple[Picture, Severity]] = {
         ),
         Severity.WARNING,
     ),
-    "nearly-full": (replace(SOUND, bookies=SOUND.bookies | {B: BookieSeen(0.1, 100, 5)}), Severity.WARNING),
+    "nearly-full": (replace(SOUND, bookies=SOUND.bookies | {B: Probe(0.1, 100, 5)}), Severity.WARNING),
     "entries-damaged": (replace(SOUND, health={A: Health(damaged_count=1, damaged=[7])}), Severity.WARNING),
     "no-headroom": (holding({A: 51, B: 51, C: 51, D: 51}, 2), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
@@ -176,7 +179,7 @@ CASES: dict[str, tuple[Picture, Severity]] = {
     "marked": (replace(SOUND, marked=kind(4), oldest_mark_ms=99 * DAY_MS), Severity.WARNING),
     "long-delay": (replace(SOUND, delay=7 * 86400), Severity.NOTE),
     "open-ledgers": (
-        replace(SOUND, ledgers=Ledgers(open=kind(1, 2), oldest_open_ms=90 * DAY_MS, widest=3)),
+        replace(SOUND, ledgers=LedgerStats(open=kind(1, 2), oldest_open_ms=90 * DAY_MS, widest=3)),
         Severity.NOTE,
     ),
     "health-check-disabled": (replace(SOUND, health_check=False), Severity.NOTE),
@@ -184,70 +187,70 @@ CASES: dict[str, tuple[Picture, Severity]] = {
 
 
 def test_a_sound_cluster_has_no_findings() -> None:
-    assert examine(SOUND) == []
+    assert run_checks(SOUND) == []
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_what_is_wrong_is_found_and_nothing_else(name: str) -> None:
-    picture, severity = CASES[name]
-    (finding,) = examine(picture)
+    snapshot, severity = CASES[name]
+    (finding,) = run_checks(snapshot)
     assert (finding.name, finding.severity) == (name, severity)
     assert finding.advice or name in ("health-check-disabled", "rebalancing")
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_what_the_doctor_advises_can_be_typed(name: str) -> None:
-    (finding,) = examine(CASES[name][0])
+    (finding,) = run_checks(CASES[name][0])
     for verb in re.findall(r"`(?:bookkeeper shell )?([a-z]+_[a-z]+|(?<=shell )[\w-]+)", finding.advice):
         assert verb in COMMANDS
 
 
 @pytest.mark.parametrize("name", ["slow-bookies", "nearly-full"])
 def test_from_where_on_a_bookie_is_worth_a_warning_can_be_said(name: str) -> None:
-    assert examine(replace(CASES[name][0], worth=Worth(full=1, slow_seconds=600))) == []
+    assert run_checks(replace(CASES[name][0], thresholds=Thresholds(disk_full=1, slow_seconds=600))) == []
 
 
 def test_a_small_cluster_whose_ledgers_fit_is_no_danger() -> None:
-    small = replace(SOUND, writable=frozenset((A,)), cookies=frozenset((A,)), ledgers=Ledgers(newest_width=1))
-    assert [(each.name, each.severity) for each in examine(small)] == [("too-few-bookies", Severity.WARNING)]
+    small = replace(SOUND, writable=frozenset((A,)), cookies=frozenset((A,)), ledgers=LedgerStats(newest_width=1))
+    assert [(each.name, each.severity) for each in run_checks(small)] == [("too-few-bookies", Severity.WARNING)]
 
 
 def test_every_check_has_a_case() -> None:
-    found = {check for picture, _ in CASES.values() for check in CHECKS if check(picture) is not None}
+    found = {check for snapshot, _ in CASES.values() for check in CHECKS if check(snapshot) is not None}
     assert found | {repair_needs_space} == set(CHECKS)  # which never comes alone
 
 
 def test_repair_that_cannot_finish_names_the_lost_bookie() -> None:
-    picture = replace(holding(dict.fromkeys(BOOKIES, 50), 3), marked=kind(4), writable=frozenset((A, B, C)))
-    assert repair_needs_space(picture) is None
-    del picture.bookies[D]
-    finding = repair_needs_space(picture)
+    snapshot = replace(holding(dict.fromkeys(BOOKIES, 50), 3), marked=kind(4), writable=frozenset((A, B, C)))
+    assert repair_needs_space(snapshot) is None
+    del snapshot.bookies[D]
+    finding = repair_needs_space(snapshot)
     assert finding is not None
     assert finding.advice.startswith(f"start {D} again")
 
 
 def test_headroom_is_judged_by_machine_and_only_where_repair_is_possible() -> None:
-    assert not examine(holding(dict.fromkeys(BOOKIES, 45), 2))
-    assert not examine(holding(dict.fromkeys((A, B, C), 75), 3))
-    (finding,) = examine(holding(dict.fromkeys((A, BookieId("b0:3182"), B, C), 45), 2))
+    assert not run_checks(holding(dict.fromkeys(BOOKIES, 45), 2))
+    assert not run_checks(holding(dict.fromkeys((A, B, C), 75), 3))
+    (finding,) = run_checks(holding(dict.fromkeys((A, BookieId("b0:3182"), B, C), 45), 2))
     assert "the loss of b0 could not be repaired" in finding.what
 
 
 def test_the_worst_comes_first_and_ledgers_are_named() -> None:
-    picture = replace(
+    snapshot = replace(
         SOUND,
         auditor=None,
         cookies=frozenset(BOOKIES),
-        ledgers=Ledgers(unreadable=kind(*range(1000))),
+        ledgers=LedgerStats(unreadable=kind(*range(1000))),
         marked=kind(1),
         oldest_mark_ms=100 * DAY_MS,
     )
-    findings: list[Finding] = examine(picture)
+    findings: list[Finding] = run_checks(snapshot)
     assert [finding.name for finding in findings] == ["unreadable", "lost-bookies", "no-auditor", "marked"]
     assert [finding.severity for finding in findings] == sorted((each.severity for each in findings), reverse=True)
     assert "1,000 ledgers (0, 1, 2, 3, 4, ...)" in findings[0].what
     assert str(D) in findings[0].advice
-    assert len(picture.ledgers.unreadable.examples) == EXAMPLES
+    assert len(snapshot.ledgers.unreadable.examples) == EXAMPLES
     assert findings[2].severity is Severity.WARNING  # as bookies are lost
 
 
@@ -265,15 +268,15 @@ async def test_a_cluster_is_seen_as_it_is(tmp_path: Path) -> None:
         await driver.underreplication.disable()
         await driver.flags.set_health_check(False)
         counts: list[int] = []
-        picture = await look(RealRuntime(), driver, client, counts.append)
-        assert (picture.ledgers.count, picture.ledgers.open.examples, counts[-1]) == (3, [written.id], 3)
-        assert picture.marked.examples == [ledgers[0]]
-        assert len(picture.writable) == 4
-        assert set(picture.bookies) == picture.writable
-        assert all(seen.seconds is not None for seen in picture.bookies.values())
-        assert not picture.repair_enabled
-        assert not picture.health_check
-        names = {finding.name for finding in examine(picture)}
+        snapshot = await inspect_cluster(client, counts.append)
+        assert (snapshot.ledgers.count, snapshot.ledgers.open.examples, counts[-1]) == (3, [written.id], 3)
+        assert snapshot.marked.examples == [ledgers[0]]
+        assert len(snapshot.writable) == 4
+        assert set(snapshot.bookies) == snapshot.writable
+        assert all(seen.seconds is not None for seen in snapshot.bookies.values())
+        assert not snapshot.repair_enabled
+        assert not snapshot.health_check
+        names = {finding.name for finding in run_checks(snapshot)}
         assert {"repair-disabled", "health-check-disabled", "marked", "no-auditor"} <= names
         assert not names & {"unreadable", "last-copy", "under-replicated", "silent-bookies", "not-initialised"}
         await written.close()
@@ -281,6 +284,6 @@ async def test_a_cluster_is_seen_as_it_is(tmp_path: Path) -> None:
 
 
 def test_repair_is_not_promised_while_most_bookies_are_down() -> None:
-    picture = replace(SOUND, writable=frozenset({A}), ledgers=Ledgers())
-    sort_in(picture.ledgers, 7, ledger({0: (A, B, C)}, 3, 2, 5), picture.writable)
-    assert "autorecovery waits" in str(examine(picture))
+    snapshot = replace(SOUND, writable=frozenset({A}), ledgers=LedgerStats())
+    classify(snapshot.ledgers, 7, ledger({0: (A, B, C)}, 3, 2, 5), snapshot.writable)
+    assert "autorecovery waits" in str(run_checks(snapshot))

@@ -10,8 +10,8 @@ import asyncio
 import logging
 import math
 
-from ...doctor.look import look_at_marks
-from ...doctor.picture import Picture
+from ...doctor.inspection import inspect_repair_queue
+from ...doctor.snapshot import Snapshot
 from ...errors import BookKeeperError
 from ...metadata.api import MetadataDriver, Mode
 from ...metadata.orphan_counts import OrphanCounts, read_counts
@@ -35,7 +35,7 @@ class ClusterGauges:
         self._tasks = tasks
         self._reading: asyncio.Task[None] | None = None
         self._due = -math.inf
-        self._picture: Picture | None = None
+        self._snapshot: Snapshot | None = None
         self._orphans: dict[str, OrphanCounts] = {}
 
     async def refresh(self, driver: MetadataDriver) -> None:
@@ -47,41 +47,41 @@ class ClusterGauges:
         """Discard the values: this process is not the auditor, or has lost the store."""
         if self._reading is not None:
             self._reading.cancel()
-        self._picture, self._due = None, -math.inf
+        self._snapshot, self._due = None, -math.inf
 
     async def _read(self, driver: MetadataDriver) -> None:
-        started, picture = self._runtime.now(), Picture()
+        started, snapshot = self._runtime.now(), Snapshot()
         try:
-            await look_at_marks(driver, picture)
-            picture.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
-            picture.writable = (await driver.discovery.list(Mode.WRITABLE)).value - picture.read_only
-            picture.cookies = (await driver.discovery.list_all()).value
-            picture.repair_enabled = await driver.underreplication.is_enabled()
-            picture.rebalance, picture.rebalancing = await read_status(driver)
+            await inspect_repair_queue(driver, snapshot)
+            snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
+            snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value - snapshot.read_only
+            snapshot.cookies = (await driver.discovery.list_all()).value
+            snapshot.repair_enabled = await driver.underreplication.is_enabled()
+            snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
             self._orphans = await read_counts(driver)
         except BookKeeperError as error:
             log.warning("cannot read the cluster's metrics: %s", error)
-            self._picture = None
+            self._snapshot = None
         else:
             now = self._runtime.now()
-            self._picture, self._due = picture, now + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (now - started))
+            self._snapshot, self._due = snapshot, now + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (now - started))
 
     def export(self, out: Exposition) -> None:
-        picture = self._picture
-        if picture is None:
+        snapshot = self._snapshot
+        if snapshot is None:
             return
-        for state, ids in (("writable", picture.writable), ("read_only", picture.read_only), ("down", picture.gone)):
+        for state, ids in (("writable", snapshot.writable), ("read_only", snapshot.read_only), ("down", snapshot.down)):
             out.gauge("cluster_bookies", len(ids), {"state": state})
-        out.gauge("cluster_repair_enabled", picture.repair_enabled)
-        out.gauge("cluster_underreplicated_ledgers", picture.marked.count)
-        out.gauge("cluster_rebalance_running", picture.rebalancing)
-        if (status := picture.rebalance) is not None:
+        out.gauge("cluster_repair_enabled", snapshot.repair_enabled)
+        out.gauge("cluster_underreplicated_ledgers", snapshot.marked.count)
+        out.gauge("cluster_rebalance_running", snapshot.rebalancing)
+        if (status := snapshot.rebalance) is not None:
             out.gauge("cluster_rebalance_copied_bytes", status.copied_bytes)
             out.gauge("cluster_rebalance_remaining_bytes", status.remaining_bytes)
             out.gauge("cluster_rebalance_failed_ledgers", status.failed_ledgers)
         for namespace, counts in self._orphans.items():
             for state, count in counts._asdict().items():
                 out.gauge("cluster_orphan_ledgers", count, {"namespace": namespace, "state": state})
-        if picture.oldest_mark_ms is not None:
-            age = max(0, self._runtime.wall_ms() - picture.oldest_mark_ms) / 1000
+        if snapshot.oldest_mark_ms is not None:
+            age = max(0, self._runtime.wall_ms() - snapshot.oldest_mark_ms) / 1000
             out.gauge("cluster_underreplicated_oldest_seconds", age)

@@ -8,9 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from ... import compiled
-from ...doctor.findings import Finding, Severity, examine
-from ...doctor.look import look
-from ...doctor.picture import Picture, Worth
+from ...doctor.checks import run_checks
+from ...doctor.findings import Finding, Severity
+from ...doctor.inspection import inspect_cluster
+from ...doctor.snapshot import Snapshot, Thresholds
 from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime
 from ..options import JsonOption, duration_option, grouped
@@ -70,8 +71,8 @@ LagOption = Annotated[
 @grouped
 def doctor(
     cluster: ClusterOptions,
-    disk_full: DiskFullOption = Worth().full,
-    slow: SlowOption = Worth().slow_seconds,
+    disk_full: DiskFullOption = Thresholds().disk_full,
+    slow: SlowOption = Thresholds().slow_seconds,
     lag: LagOption = MAX_LAG,
     as_json: JsonOption = False,
 ) -> None:
@@ -82,29 +83,29 @@ def doctor(
     """
     of_streams: list[Finding] = []
 
-    async def main(runtime: Runtime) -> Picture:
+    async def main(runtime: Runtime) -> Snapshot:
         try:
             async with open_session(runtime, cluster, Access.ADMIN) as session:
-                driver, client = session.driver, session.client
+                client = session.client
                 with progress_bar() as progress:
                     bar = progress.add_task("ledgers", total=None)
-                    seen = await look(runtime, driver, client, lambda count: progress.update(bar, completed=count))
+                    seen = await inspect_cluster(client, lambda count: progress.update(bar, completed=count))
                     of_streams.extend(await stream_findings(client, lag, open_ledgers=seen.ledgers.open.count > 0))
                     return seen
         except (BookKeeperError, OSError) as error:
             if _lacks_cluster(error) and await _is_empty(cluster, runtime):
-                return Picture(initialised=False)
+                return Snapshot(initialised=False)
             fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNREACHABLE)
 
-    picture = execute(main)
-    picture.worth = Worth(disk_full, slow)
-    findings = sorted([*examine(picture), *of_streams], key=lambda finding: -finding.severity)
+    snapshot = execute(main)
+    snapshot.thresholds = Thresholds(disk_full, slow)
+    findings = sorted([*run_checks(snapshot), *of_streams], key=lambda finding: -finding.severity)
     if as_json:
-        print_json(_as_json(picture, findings))
+        print_json(_as_json(snapshot, findings))
     else:
-        _show(picture, findings)
+        _show(snapshot, findings)
     if any(finding.severity > Severity.NOTE for finding in findings):
-        raise typer.Exit(EXIT_ERROR if picture.initialised else EXIT_UNREACHABLE)
+        raise typer.Exit(EXIT_ERROR if snapshot.initialised else EXIT_UNREACHABLE)
 
 
 def _lacks_cluster(error: BaseException | None) -> bool:
@@ -119,7 +120,7 @@ async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
     return False
 
 
-def _show(picture: Picture, findings: list[Finding]) -> None:
+def _show(snapshot: Snapshot, findings: list[Finding]) -> None:
     for finding in findings:
         print_line(f"{MARKS[finding.severity]}: {one_line(finding.what)}")
         if finding.advice:
@@ -130,28 +131,29 @@ def _show(picture: Picture, findings: list[Finding]) -> None:
             "For full speed, reinstall, or run `make compile` in a clone. Both need a C compiler and Python's headers."
         )
         print_line(f"  {advice}")
-    if picture.initialised:
+    if snapshot.initialised:
         summary = (
-            f"{counted(len(picture.writable), 'writable bookie')}, {len(picture.read_only)} read-only, "
-            f"{len(picture.gone)} gone; {counted(picture.ledgers.count, 'ledger')}, {picture.ledgers.open.count} open"
+            f"{counted(len(snapshot.writable), 'writable bookie')}, {len(snapshot.read_only)} read-only, "
+            f"{len(snapshot.down)} gone; {counted(snapshot.ledgers.count, 'ledger')}, "
+            f"{snapshot.ledgers.open.count} open"
         )
         sound = all(finding.severity is Severity.NOTE for finding in findings)
         print_line(summary + ("; nothing needs to be done" if sound else ""))
 
 
-def _as_json(picture: Picture, findings: list[Finding]) -> dict[str, Any]:
+def _as_json(snapshot: Snapshot, findings: list[Finding]) -> dict[str, Any]:
     return {
         "findings": [
             {"name": each.name, "severity": MARKS[each.severity], "what": each.what, "advice": each.advice}
             for each in findings
         ],
         "bookies": {
-            "writable": sorted(picture.writable),
-            "read_only": sorted(picture.read_only),
-            "gone": sorted(picture.gone),
+            "writable": sorted(snapshot.writable),
+            "read_only": sorted(snapshot.read_only),
+            "gone": sorted(snapshot.down),
         },
-        "ledgers": {"count": picture.ledgers.count, "open": picture.ledgers.open.count},
-        "marked": picture.marked.count,
-        "auditor": picture.auditor,
+        "ledgers": {"count": snapshot.ledgers.count, "open": snapshot.ledgers.open.count},
+        "marked": snapshot.marked.count,
+        "auditor": snapshot.auditor,
         "build": compiled.describe(),
     }

@@ -6,7 +6,7 @@ import shlex
 
 from ... import Namespace
 from ...doctor.findings import Finding, Severity
-from ...doctor.picture import Kind
+from ...doctor.snapshot import LedgerTally
 from ...streams.internal import read_intents
 from ..output import counted
 
@@ -16,7 +16,7 @@ ORPHAN_AGE_MS = 60_000
 
 async def orphan_findings(namespace: Namespace) -> list[Finding]:
     intents, now = await read_intents(namespace.context.tree, namespace.path) or (), namespace.context.runtime.wall_ms()
-    kept, unused, found = Kind(), Kind(), []
+    kept, unused, found = LedgerTally(), LedgerTally(), []
     for each in intents:
         if each.intent.has_entries:
             kept.add(each.ledger_id)
@@ -33,6 +33,6 @@ async def orphan_findings(namespace: Namespace) -> list[Finding]:
     return found
 
 
-def _ledgers(kind: Kind) -> str:
+def _ledgers(kind: LedgerTally) -> str:
     more = ", ..." if kind.count > len(kind.examples) else ""
     return f"{counted(kind.count, 'ledger')} ({', '.join(map(str, kind.examples))}{more})"

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ... import Namespace
 from ...doctor.findings import Finding, Severity
-from ...doctor.picture import EXAMPLES
+from ...doctor.snapshot import EXAMPLES
 from ...errors import BookKeeperError
 from ...streams.internal import (
     NO_LEADER,

@@ -8,8 +8,9 @@ import os
 import pytest
 
 from bookkeeper.bookie.node import inodes
-from bookkeeper.doctor.findings import Severity, examine
-from bookkeeper.doctor.look import look_at_cluster
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.findings import Severity
+from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.security.certificates import write_private
@@ -41,8 +42,8 @@ async def finding(bookie, name, settings=None):
     """Waits until the bookie's report leads to it."""
     async with client_of(bookie, settings or {}) as client:
         while True:
-            picture = await look_at_cluster(bookie.service.runtime, bookie.metadata, client)
-            if found := [each for each in examine(picture) if each.name == name]:
+            snapshot = await inspect_status(client)
+            if found := [each for each in run_checks(snapshot) if each.name == name]:
                 return found[0]
             await asyncio.sleep(0.1)
 

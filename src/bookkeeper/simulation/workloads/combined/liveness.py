@@ -10,9 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 
 from ....client.client import BookKeeper
-from ....doctor.findings import Finding, Severity, examine
-from ....doctor.look import look, sort_in
-from ....doctor.picture import Kind, Ledgers, Picture
+from ....doctor.checks import run_checks
+from ....doctor.findings import Finding, Severity
+from ....doctor.inspection import classify, inspect_cluster
+from ....doctor.snapshot import LedgerStats, LedgerTally, Snapshot
 from ....errors import BKError, BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....quorum.distribution import Distribution
@@ -23,10 +24,10 @@ from ..simulation import Simulation
 STRANDED = "a stranded ledger"
 DEPARTED = BookieId("departed:3181")
 
-LEDGER_FINDINGS: Mapping[str, Callable[[Ledgers], Kind]] = {
+LEDGER_FINDINGS: Mapping[str, Callable[[LedgerStats], LedgerTally]] = {
     "unreadable": lambda ledgers: ledgers.unreadable,
     "unrecoverable": lambda ledgers: ledgers.unrecoverable,
-    "under-replicated": lambda ledgers: ledgers.short,
+    "under-replicated": lambda ledgers: ledgers.under_replicated,
     "last-copy": lambda ledgers: ledgers.last_copy,
 }
 """The findings that count ledgers. They name only a few examples, so the count must be explained too."""
@@ -72,44 +73,44 @@ class Liveness:
         runtime = bk.context.runtime
         driver = self._cluster.driver(runtime.hostname())
         try:
-            picture = await look(runtime, driver, bk, lambda _: None)
+            snapshot = await inspect_cluster(bk)
             async with aclosing(driver.underreplication.list()) as marks:
                 marked = [mark.ledger_id async for mark in marks if self._sim.metadata.current(mark.ledger_id)]
         except BookKeeperError as error:
             return f"doctor fails: {error!r}"
-        for finding in examine(picture):
-            if finding.severity > Severity.NOTE and not self._is_permanent(finding, picture, marked):
+        for finding in run_checks(snapshot):
+            if finding.severity > Severity.NOTE and not self._is_permanent(finding, snapshot, marked):
                 return f"doctor reports {finding.name}: {finding.what}"
         return None
 
-    def _is_permanent(self, finding: Finding, picture: Picture, marked: Collection[int]) -> bool:
+    def _is_permanent(self, finding: Finding, snapshot: Snapshot, marked: Collection[int]) -> bool:
         """Whether everything that a finding covers has been taken away for good by the run."""
         cluster, is_deleted = self._cluster, self._sim.history.is_deleted
         if (kind := LEDGER_FINDINGS.get(finding.name)) is not None:
-            return kind(picture.ledgers).count == kind(self._deleted_ledgers(picture)).count and all(
-                map(is_deleted, kind(picture.ledgers).examples)
+            return kind(snapshot.ledgers).count == kind(self._deleted_ledgers(snapshot)).count and all(
+                map(is_deleted, kind(snapshot.ledgers).examples)
             )
         if finding.name == "marked":
-            return all(map(is_deleted, {*marked, *picture.marked.examples}))
+            return all(map(is_deleted, {*marked, *snapshot.marked.examples}))
         if finding.name == "entries-lost":
             return all(
                 sum(is_deleted(each) and each not in self._stranded for each in health.unrestored)
                 == health.unrestored_count
-                for health in picture.health.values()
+                for health in snapshot.health.values()
             )
         if finding.name == "disk-failed":
             dead = {(cluster.bookie_id(n), root) for n in cluster.names for root in cluster.machine(n).disk.failed}
-            return {(bookie, root) for bookie, each in picture.health.items() for root in each.substitutes} <= dead
+            return {(bookie, root) for bookie, each in snapshot.health.items() for root in each.substitutes} <= dead
         if finding.name == "lost-bookies":
-            return picture.gone <= set(map(cluster.bookie_id, self._faults.lost))
-        return finding.name == "too-few-bookies" and picture.writable == set(map(cluster.bookie_id, self._faults.live))
+            return snapshot.down <= set(map(cluster.bookie_id, self._faults.lost))
+        return finding.name == "too-few-bookies" and snapshot.writable == set(map(cluster.bookie_id, self._faults.live))
 
-    def _deleted_ledgers(self, picture: Picture) -> Ledgers:
+    def _deleted_ledgers(self, snapshot: Snapshot) -> LedgerStats:
         """Classify the stranded ledger, and the deleted ones whose metadata a restore has brought back."""
-        ledgers, checker = Ledgers(), self._sim.metadata
+        ledgers, checker = LedgerStats(), self._sim.metadata
         for ledger_id in filter(self._sim.history.is_deleted, checker.ledger_ids()):
             if (metadata := checker.current(ledger_id)) is not None:
-                sort_in(ledgers, ledger_id, metadata, picture.writable | picture.read_only)
+                classify(ledgers, ledger_id, metadata, snapshot.writable | snapshot.read_only)
         return ledgers
 
 

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from ....bookie.bookie import Bookie
 from ....client.client import BookKeeper
-from ....doctor.findings import Finding, Severity, examine
-from ....doctor.look import look
-from ....doctor.picture import Picture
+from ....doctor.checks import run_checks
+from ....doctor.findings import Finding, Severity
+from ....doctor.inspection import inspect_cluster
+from ....doctor.snapshot import Snapshot
 from ....errors import BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.records.ledgers import ledger_key
@@ -45,7 +46,7 @@ class Gap:
 class Diagnosis:
     """The result of `doctor`."""
 
-    picture: Picture
+    snapshot: Snapshot
     warnings: dict[str, Finding]
     """The findings that make it exit with an error, by name."""
 
@@ -59,10 +60,9 @@ class Diagnosis:
         )
 
 
-async def diagnose(sim: Simulation, bk: BookKeeper) -> Diagnosis:
-    runtime = bk.context.runtime
-    picture = await look(runtime, sim.cluster.driver(runtime.hostname()), bk, lambda _: None)
-    return Diagnosis(picture, {each.name: each for each in examine(picture) if each.severity > Severity.NOTE})
+async def diagnose(bk: BookKeeper) -> Diagnosis:
+    snapshot = await inspect_cluster(bk)
+    return Diagnosis(snapshot, {each.name: each for each in run_checks(snapshot) if each.severity > Severity.NOTE})
 
 
 class Audit:

@@ -62,9 +62,9 @@ class Operator:
             self._delete_damaged_files(diagnosis)
         for name in self._cluster.names:
             bookie = self._cluster.bookie_id(name)
-            if bookie in diagnosis.picture.gone:
+            if bookie in diagnosis.snapshot.down:
                 await self._bring_back(name)
-            elif RESTORE_DISK in advice and bookie in diagnosis.picture.health:
+            elif RESTORE_DISK in advice and bookie in diagnosis.snapshot.health:
                 for root in self._directories_named(name, diagnosis):
                     await self._end_substitution(name, root)
         if f"bookkeeper {LOSSES}" in advice or self._rng.random() < 0.3:  # the command must be safe at any time
@@ -72,13 +72,13 @@ class Operator:
 
     def _directories_named(self, name: str, diagnosis: Diagnosis) -> list[str]:
         """The directories of a bookie that have a substitute, or old files that have stayed."""
-        health = diagnosis.picture.health[self._cluster.bookie_id(name)]
+        health = diagnosis.snapshot.health[self._cluster.bookie_id(name)]
         stayed = health.old_files if self._rounds > 1 else ()
         return [each for each in self._cluster.config(name).ledgerDirectories if each in (*health.substitutes, *stayed)]
 
     def _delete_damaged_files(self, diagnosis: Diagnosis) -> None:
         """Delete the unreadable old logs that `restore-disk` has left, as `doctor` allows if it finds nothing else."""
-        for bookie, health in diagnosis.picture.health.items():
+        for bookie, health in diagnosis.snapshot.health.items():
             disk = self._cluster.machine(bookie.partition(":")[0]).disk
             folders = tuple(f"{folder}/" for each in health.old_files.values() for folder in each)
             for path in [path for path, inode in disk.names.items() if path.startswith(folders) and inode.bad]:
@@ -86,7 +86,7 @@ class Operator:
 
     def _check_other_files(self, diagnosis: Diagnosis) -> None:
         """Delete other programs' files. Raises `Violation` if `doctor` counts the bookie's data among them."""
-        for bookie, reports in diagnosis.picture.disks.items():
+        for bookie, reports in diagnosis.snapshot.disks.items():
             disk = self._cluster.machine(bookie.partition(":")[0]).disk
             for report in reports:
                 volume, other = disk.volumes[disk.volume_of(report.paths[0]) or ""], report.contents.get(OTHER, 0)

@@ -233,7 +233,7 @@ class ProductionWorkload:
         await self._wait_for(lambda: self._service_problem(unattended=unattended), skips, "minutes after the faults")
 
     async def _diagnose(self) -> Diagnosis:
-        return await self._sim.on(OPERATOR, diagnose(self._sim, self._bk))
+        return await self._sim.on(OPERATOR, diagnose(self._bk))
 
     def _needs_operator(self) -> set[str]:
         """The bookies that have lost data or a disk for good."""

@@ -11,7 +11,7 @@ from ..quorum.distribution import Distribution, quorum_coverage
 from ..types import BookieId
 
 
-class Copies(NamedTuple):
+class Replicas(NamedTuple):
     """A ledger's lowest replica count, and whether it can be recovered."""
 
     fewest: int
@@ -20,24 +20,24 @@ class Copies(NamedTuple):
     """Whether the ledger is closed, or enough bookies of its last ensemble are available to recover it."""
 
 
-def copies_left(metadata: LedgerMetadata, there: Collection[BookieId]) -> Copies:
+def replicas_left(metadata: LedgerMetadata, available: Collection[BookieId]) -> Replicas:
     """Count a ledger's available replicas, assuming that each bookie has the entries assigned to it."""
     distribution = Distribution(*metadata.quorums)
     starts = sorted(metadata.ensembles)
     fewest, lost = metadata.write_quorum, lost_entries(metadata)
     for start, following in zip(starts, [*starts[1:], None], strict=True):
-        alive = [bookie in there for bookie in metadata.ensembles[start]]
+        alive = [bookie in available for bookie in metadata.ensembles[start]]
         if following is not None:
             end = following
         else:
             end = metadata.last_entry_id + 1 if metadata.closed else start + metadata.ensemble_size
         for entry in first_surviving(range(start, end), metadata.ensemble_size, lost):
             fewest = min(fewest, sum(alive[index] for index in distribution.write_set(entry)))
-    return Copies(fewest, metadata.closed or _can_be_recovered(metadata, distribution, there))
+    return Replicas(fewest, metadata.closed or _can_be_recovered(metadata, distribution, available))
 
 
-def _can_be_recovered(metadata: LedgerMetadata, distribution: Distribution, there: Collection[BookieId]) -> bool:
+def _can_be_recovered(metadata: LedgerMetadata, distribution: Distribution, available: Collection[BookieId]) -> bool:
     """Return whether enough bookies of every write set can be fenced to prevent further acknowledgements."""
     _, ensemble = metadata.last_ensemble
     needed = quorum_coverage(metadata.write_quorum, metadata.ack_quorum)
-    return all(sum(ensemble[index] in there for index in each) >= needed for each in distribution.write_sets)
+    return all(sum(ensemble[index] in available for index in each) >= needed for each in distribution.write_sets)

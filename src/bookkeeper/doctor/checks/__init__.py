@@ -1,0 +1,64 @@
+"""The checks of a snapshot: one function for each problem, which returns a finding or None. No I/O.
+
+Advice lists its steps in order, and a step that gives up data comes last. `tests/integration/advice` follows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..findings import Finding, by_severity
+from ..snapshot import Snapshot
+from . import bookies, disks, ledgers, repair
+
+CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
+    bookies.not_initialised,
+    ledgers.metadata_restored,
+    ledgers.restore_suspected,
+    ledgers.unreadable,
+    ledgers.unrecoverable,
+    ledgers.corrupt_metadata,
+    disks.entries_lost,
+    disks.disk_waiting,
+    disks.disk_stalled,
+    disks.journal_failed,
+    bookies.silent_bookies,
+    bookies.handshake_failed,
+    bookies.certificate_expiry,
+    bookies.too_few_bookies,
+    disks.refilling,
+    disks.entries_damaged,
+    ledgers.last_copy,
+    ledgers.under_replicated,
+    ledgers.misplaced,
+    ledgers.outside_groups,
+    ledgers.small_groups,
+    bookies.lost_bookies,
+    bookies.no_cookie,
+    bookies.slow_bookies,
+    disks.disk_failed,
+    disks.old_files,
+    disks.disk_full,
+    disks.out_of_inodes,
+    bookies.read_only,
+    disks.nearly_full,
+    repair.repair_needs_space,
+    repair.no_headroom,
+    repair.repair_disabled,
+    repair.no_auditor,
+    repair.marked,
+    bookies.unauthenticated_http,
+    repair.rebalancing,
+    repair.unbalanced,
+    repair.long_delay,
+    bookies.changed_settings,
+    ledgers.open_ledgers,
+    bookies.health_check_disabled,
+)
+"""All checks, in the order in which findings of equal severity are reported."""
+
+
+def run_checks(snapshot: Snapshot) -> list[Finding]:
+    """Return the findings of all checks, the most severe first."""
+    checks = CHECKS if snapshot.initialised else (bookies.not_initialised,)
+    return by_severity(finding for check in checks if (finding := check(snapshot)) is not None)

@@ -1,0 +1,222 @@
+"""Checks for disks that are full, hang or have failed, and for the entries that bookies have lost with them."""
+
+from __future__ import annotations
+
+from ...bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
+from ..findings import Finding, Severity
+from ..snapshot import Snapshot
+from ..wording import LIST_LOSSES, counted, listed, restart_advice
+
+RESTORE_DISK = "bookkeeper shell restore-disk DIRECTORY"
+
+
+def refilling(snapshot: Snapshot) -> Finding | None:
+    progressing = snapshot.refilling - {bookie for bookie, health in snapshot.health.items() if health.unrestored}
+    if not progressing:
+        return None
+    return Finding(
+        "bookie-refilling",
+        Severity.WARNING,
+        f"lost entries have not all been copied back to {listed(progressing)} yet",
+        "keep all bookies running and replace no other disk until this clears; if it persists, see the bookie's log",
+    )
+
+
+def entries_lost(snapshot: Snapshot) -> Finding | None:
+    stuck = {bookie: health for bookie, health in sorted(snapshot.health.items()) if health.unrestored}
+    if not stuck:
+        return None
+    steps = [restart_advice(snapshot)] if snapshot.ledgers.bookies - snapshot.available else []
+    if disks := _failed_disks(snapshot):
+        steps.append(
+            f"the failed disks of {disks} may still hold them: make each readable at its old path, and the bookie "
+            f"copies from it. If this stays, stop the bookie and run `{RESTORE_DISK}`"
+        )
+    if folders := _old_files(snapshot):
+        steps.append(f"{folders} may hold them: keep that, stop the bookie and run `{RESTORE_DISK}`")
+    return Finding(
+        "entries-lost",
+        Severity.DANGER,
+        "; ".join(
+            f"{bookie} has lost entries of {counted(health.unrestored_count, 'ledger')} "
+            f"({', '.join(map(str, health.unrestored))}{', ...' * (health.unrestored_count > len(health.unrestored))}) "
+            "and finds no copy"
+            for bookie, health in stuck.items()
+        ),
+        f"{'; '.join(steps)}. {LIST_LOSSES}"
+        if steps
+        else "`bookkeeper losses` shows what is lost. Unless you have another copy of the disks, `bookkeeper losses "
+        "--all --apply` gives that up and keeps the rest",
+    )
+
+
+def entries_damaged(snapshot: Snapshot) -> Finding | None:
+    found = {bookie: health for bookie, health in sorted(snapshot.health.items()) if health.damaged}
+    if not found:
+        return None
+    return Finding(
+        "entries-damaged",
+        Severity.WARNING,
+        "; ".join(
+            f"{bookie} cannot read entries of {counted(health.damaged_count, 'ledger')} "
+            f"({', '.join(map(str, health.damaged))}{', ...' * (health.damaged_count > len(health.damaged))})"
+            for bookie, health in found.items()
+        ),
+        "a writable bookie fetches them from the other replicas, so keep all bookies running. If this stays, see the "
+        "bookie's log: put a missing entry log back, or replace a failing disk",
+    )
+
+
+def disk_stalled(snapshot: Snapshot) -> Finding | None:
+    found = [
+        f"{bookie} ({', '.join(each.stalled)})" for bookie, each in sorted(snapshot.health.items()) if each.stalled
+    ]
+    if not found:
+        return None
+    return Finding(
+        "disk-stalled",
+        Severity.DANGER,
+        f"a disk hangs on {', '.join(found)}: its syncs do not return",
+        "check the disk and the kernel's log. The bookie continues by itself when the disk responds; if it does not, "
+        "kill the bookie. With other ledger disks it can restart without this one; otherwise autorecovery replaces it",
+    )
+
+
+def journal_failed(snapshot: Snapshot) -> Finding | None:
+    reports = sorted(snapshot.health.items())
+    found = [f"{bookie} ({', '.join(each.failed_journals)})" for bookie, each in reports if each.failed_journals]
+    if not found:
+        return None
+    return Finding(
+        "journal-failed",
+        Severity.DANGER,
+        f"the journal of {', '.join(found)} has failed: the bookie only serves reads, and cannot be fenced",
+        "the bookie continues by itself when the disk works again. Otherwise stop it cleanly, and follow 'Replace a "
+        "disk' in docs/failures.md",
+    )
+
+
+def _failed_disks(snapshot: Snapshot) -> str:
+    reports = sorted(snapshot.health.items())
+    return ", ".join(f"{bookie} ({', '.join(each.substitutes)})" for bookie, each in reports if each.substitutes)
+
+
+def disk_failed(snapshot: Snapshot) -> Finding | None:
+    if not (disks := _failed_disks(snapshot)):
+        return None
+    advice = (
+        "a bookie that gave up a disk by itself also takes it back when it works again. Otherwise stop the bookie, "
+        f"and run `{RESTORE_DISK}` with the repaired disk mounted there"
+    )
+    if snapshot.refilling:
+        advice += ". Keep its files: they may have the only copy of some entries"
+    else:
+        advice += ", or a new one. To do without it, run `bookkeeper shell remove-disk DIRECTORY`"
+    return Finding(
+        "disk-failed",
+        Severity.WARNING,
+        f"running without a disk: {disks}",
+        advice,
+    )
+
+
+def _old_files(snapshot: Snapshot) -> str:
+    return ", ".join(
+        f"{folder} of {bookie}"
+        for bookie, health in sorted(snapshot.health.items())
+        for root, folders in health.old_files.items()
+        for folder in folders
+        if root not in health.substitutes
+    )
+
+
+def old_files(snapshot: Snapshot) -> Finding | None:
+    if not (folders := _old_files(snapshot)):
+        return None
+    return Finding(
+        "old-files",
+        Severity.WARNING,
+        f"files from before a disk failure may still hold entries: {folders}",
+        "the bookie deletes them once no ledger can need them. If they stay, stop it and run "
+        f"`{RESTORE_DISK}`. What is left then is damaged: delete it only when this is the only finding",
+    )
+
+
+def disk_waiting(snapshot: Snapshot) -> Finding | None:
+    found = [
+        f"{bookie} waits for {root}, and cannot do without it because {reason}"
+        for bookie, reasons in sorted(snapshot.waiting.items())
+        for root, reason in reasons.items()
+    ]
+    if not found:
+        return None
+    return Finding(
+        "disk-waiting",
+        Severity.WARNING,
+        "; ".join(found),
+        "make the disk work again; a bookie that is still running then starts with all its data. If the disk is lost "
+        "for good, follow 'Replace a disk' in docs/failures.md",
+    )
+
+
+def out_of_inodes(snapshot: Snapshot) -> Finding | None:
+    found = [
+        f"{bookie} ({', '.join(each.without_inodes)})"
+        for bookie, each in sorted(snapshot.health.items())
+        if each.without_inodes
+    ]
+    if not found:
+        return None
+    return Finding(
+        "out-of-inodes",
+        Severity.WARNING,
+        f"almost no inodes are free on {', '.join(found)}",
+        "remove files that are not the bookie's (`df -i`), or delete ledgers; the bookie becomes writable by itself",
+    )
+
+
+def disk_full(snapshot: Snapshot) -> Finding | None:
+    found = [(bookie, disk) for bookie, disks in snapshot.disks.items() for disk in disks if disk.full]
+    if not found:
+        return None
+    remedies = dict.fromkeys(_disk_remedy(disk) for _, disk in found)
+    return Finding(
+        "disk-full",
+        Severity.WARNING,
+        "; ".join(_disk_contents(bookie, disk) for bookie, disk in found),
+        "; ".join([*remedies, "the bookie frees the space and becomes writable by itself"]),
+    )
+
+
+def _disk_contents(bookie: str, disk: DiskReport) -> str:
+    contents = ", ".join(f"{kind} {size >> 20:,} MB" for kind, size in disk.contents.items() if size >> 20)
+    return (
+        f"the {' and '.join(disk.kinds)} disk of {bookie} ({', '.join(disk.paths)}) is full, with "
+        f"{disk.free >> 20:,} of {disk.total >> 20:,} MB free" + (f": {contents}" if contents else "")
+    )
+
+
+def _disk_remedy(disk: DiskReport) -> str:
+    if 2 * disk.contents.get(OTHER, 0) > disk.total - disk.free:
+        return "remove files that are not the bookie's"
+    if disk.contents.get(OLD_FILES, 0) > disk.free:
+        return "keep the files from before a disk failure: they may have the only copy of some entries"
+    if disk.kinds == ["journal"]:
+        return "never delete journal files: they go once the ledger disks have space for their entries"
+    return "add a disk with `bookkeeper shell expand-storage`, or delete ledgers"
+
+
+def nearly_full(snapshot: Snapshot) -> Finding | None:
+    found = {
+        bookie: probe.used for bookie, probe in snapshot.bookies.items() if probe.used >= snapshot.thresholds.disk_full
+    }
+    found = {bookie: used for bookie, used in found.items() if bookie not in snapshot.read_only}
+    if not found:
+        return None
+    used = ", ".join(f"{bookie} ({share:.0%})" for bookie, share in sorted(found.items()))
+    return Finding(
+        "nearly-full",
+        Severity.WARNING,
+        f"disks nearly full: {used}",
+        "add bookies or disks, or delete ledgers; at `diskUsageThreshold` they become read-only",
+    )

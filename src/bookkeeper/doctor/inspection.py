@@ -1,0 +1,160 @@
+"""Reads the state of a cluster into a `Snapshot`. Changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+
+from ..bookie.node.disk_report import read_reports, read_waiting
+from ..bookie.node.health import read_health
+from ..bookie.repair.status import refilling_bookies
+from ..client.client import BookKeeper
+from ..client.context import Placement
+from ..client.placement.usage import replica_sizes
+from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
+from ..metadata.api import MetadataDriver, Mode
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.rebalance_status import read_status
+from ..metadata.restores import RestoreRecords
+from ..metadata.walking import records
+from ..types import BookieId
+from .misplacement import Misplacement
+from .replicas import replicas_left
+from .snapshot import LedgerStats, Probe, Snapshot
+
+PROGRESS_INTERVAL = 100
+"""The number of ledgers between two progress reports."""
+
+
+async def inspect_cluster(client: BookKeeper, progress: Callable[[int], None] = lambda _: None) -> Snapshot:
+    """Read a complete snapshot. `progress` receives the number of ledgers scanned so far. Raises `MetadataError`."""
+    snapshot = await inspect_status(client)
+    if snapshot.initialised:
+        await _inspect_ledgers(client, snapshot, progress)
+        # A bookie that died during its refill has nothing left to copy once its ledgers are re-replicated.
+        snapshot.refilling &= snapshot.ledgers.bookies.union(snapshot.bookies)
+    return snapshot
+
+
+async def inspect_status(client: BookKeeper) -> Snapshot:
+    """Read the state of the bookies and of autorecovery. The cost does not depend on the number of ledgers."""
+    runtime, driver = client.context.runtime, client.context.driver.unwrapped
+    snapshot = Snapshot(initialised=await driver.admin.exists(), now_ms=runtime.wall_ms())
+    if not snapshot.initialised:
+        return snapshot
+    snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
+    snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
+    snapshot.cookies = (await driver.discovery.list_all()).value
+    snapshot.bookies = await _probe_bookies(client, snapshot.available)
+    snapshot.disks = await read_reports(driver, snapshot.bookies, snapshot.now_ms)
+    snapshot.health = await read_health(driver, snapshot.bookies)
+    snapshot.waiting = await read_waiting(driver, snapshot.down, snapshot.now_ms)
+    snapshot.auditor = await driver.auditor.current()
+    snapshot.repair_enabled = await driver.underreplication.is_enabled()
+    with suppress(NotInitialized):  # no auditor has run yet
+        snapshot.delay = await driver.underreplication.get_lost_bookie_recovery_delay()
+    snapshot.health_check = await driver.flags.health_check_enabled()
+    snapshot.refilling = frozenset(await refilling_bookies(driver))
+    snapshot.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
+    snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
+    for bookie in snapshot.bookies:
+        with suppress(NoSuchBookie, CorruptMetadata):
+            snapshot.services[bookie] = await driver.discovery.info(bookie)
+    return snapshot
+
+
+async def inspect_repair_queue(driver: MetadataDriver, snapshot: Snapshot) -> None:
+    """Add the ledgers that are marked for repair to a snapshot, without reading their metadata."""
+    for ledger_id, time_ms in (await _marks(driver)).items():
+        _count_mark(snapshot, ledger_id, time_ms)
+
+
+async def _marks(driver: MetadataDriver) -> dict[int, int]:
+    async with aclosing(driver.underreplication.list()) as marks:
+        return {mark.ledger_id: mark.ctime async for mark in marks}
+
+
+def _count_mark(snapshot: Snapshot, ledger_id: int, time_ms: int) -> None:
+    snapshot.marked.add(ledger_id)
+    if time_ms > 0:
+        snapshot.oldest_mark_ms = min(time_ms, snapshot.oldest_mark_ms or time_ms)
+
+
+async def _probe_bookies(client: BookKeeper, registered: frozenset[BookieId]) -> dict[BookieId, Probe]:
+    runtime = client.context.runtime
+
+    async def probe(bookie: BookieId) -> Probe:
+        began = runtime.now()
+        try:
+            info = await client.check_bookie(bookie)
+        except ClientClosedError:
+            raise
+        except BKError as error:
+            return Probe(None, handshake_error=str(error) if isinstance(error, SecurityError) else "")
+        return Probe(runtime.now() - began, info.total, info.free)
+
+    bookies = sorted(registered)
+    return dict(zip(bookies, await asyncio.gather(*map(probe, bookies)), strict=True))
+
+
+async def _inspect_ledgers(client: BookKeeper, snapshot: Snapshot, progress: Callable[[int], None]) -> None:
+    """Add all ledgers and their repair marks to a snapshot. Marks of deleted ledgers are not counted."""
+    driver, available = client.context.driver.unwrapped, snapshot.available
+    marks, misplaced = await _marks(driver), Misplacement(client.context.placement, available)
+    async with aclosing(records(driver.ledgers)) as found:
+        async for ledger_id, record in found:
+            if isinstance(record, LedgerMetadata):
+                await _check_groups(client.context.placement, snapshot, record)
+            classify(snapshot.ledgers, ledger_id, record, available, misplaced)
+            if ledger_id in marks:
+                _count_mark(snapshot, ledger_id, marks[ledger_id])
+            if snapshot.ledgers.count % PROGRESS_INTERVAL == 0:
+                progress(snapshot.ledgers.count)
+    progress(snapshot.ledgers.count)
+
+
+async def _check_groups(placement: Placement, snapshot: Snapshot, record: LedgerMetadata) -> None:
+    if (groups := placement.confinement(record.custom_metadata)) is None:
+        return
+    ledgers = snapshot.ledgers
+    if not ledgers.group_widths:
+        await placement.load_groups()
+        snapshot.groups = {bookie: placement.groups(bookie) for bookie in snapshot.writable}
+    ledgers.group_widths[groups] = max(record.ensemble_size, ledgers.group_widths.get(groups, 0))
+    running = (bookie for ensemble in record.ensembles.values() for bookie in ensemble if bookie in snapshot.bookies)
+    if placement.outsiders(record.custom_metadata, running):
+        ledgers.outside_groups.add(record.ledger_id)
+
+
+def classify(
+    ledgers: LedgerStats,
+    ledger_id: int,
+    record: LedgerMetadata | CorruptMetadata,
+    available: frozenset[BookieId],
+    misplaced: Callable[[LedgerMetadata], bool] = lambda _: False,
+) -> None:
+    """Add one ledger to the totals in `ledgers`, given the bookies that are available. No I/O."""
+    ledgers.count += 1
+    if isinstance(record, CorruptMetadata):
+        ledgers.corrupt.add(ledger_id)
+        return
+    replicas = replicas_left(record, available)
+    ledgers.bookies.update(*record.ensembles.values())
+    for ensemble, size in zip(record.ensembles.values(), replica_sizes(record), strict=True):
+        for bookie in ensemble:
+            ledgers.stored[bookie] += size
+    ledgers.newest_width = record.ensemble_size
+    if record.closed and misplaced(record):
+        ledgers.misplaced.add(ledger_id)
+    if not record.closed:
+        ledgers.open.add(ledger_id)
+        ledgers.widest = max(ledgers.widest, record.ensemble_size)
+        if record.ctime > 0:
+            ledgers.oldest_open_ms = min(record.ctime, ledgers.oldest_open_ms or record.ctime)
+    if not replicas.recoverable:
+        ledgers.unrecoverable.add(ledger_id)
+    if replicas.fewest == 0:
+        ledgers.unreadable.add(ledger_id)
+    elif replicas.fewest < record.write_quorum:
+        (ledgers.last_copy if replicas.fewest == 1 else ledgers.under_replicated).add(ledger_id)

@@ -1,0 +1,146 @@
+"""The state of a cluster as one inspection found it. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from ..bookie.node.disk_report import DiskReport
+from ..bookie.node.health import Health
+from ..client.placement.groups import BookieGroups
+from ..metadata.api import BookieServiceInfo
+from ..metadata.rebalance_status import RebalanceStatus
+from ..metadata.restores import HoldStatus
+from ..types import BookieId
+
+EXAMPLES = 5
+"""The number of ledgers, streams or groups that a finding names. It only counts the rest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The outcome of asking a registered bookie for its disk space."""
+
+    seconds: float | None
+    """The response time, or None if the request failed."""
+    total: int = 0
+    """The capacity of the bookie's ledger disks, in bytes."""
+    free: int = 0
+    handshake_error: str = ""
+    """The error message if TLS, authentication or the check of the bookie's identity failed."""
+
+    @property
+    def used(self) -> float:
+        """The used fraction of the bookie's ledger disks, from 0 to 1."""
+        return 1 - self.free / self.total if self.total else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Thresholds:
+    """The thresholds at which `doctor` warns."""
+
+    disk_full: float = 0.9
+    """The used fraction of a bookie's disks. Bookies become read-only at `diskUsageThreshold`, 0.95 by default."""
+    slow_seconds: float = 1.0
+    """A bookie's response time for a request that needs no disk access."""
+
+
+@dataclass(slots=True)
+class LedgerTally:
+    """A count of ledgers, with the ids of the first few as examples."""
+
+    count: int = 0
+    examples: list[int] = field(default_factory=list)
+
+    def add(self, ledger_id: int) -> None:
+        self.count += 1
+        if len(self.examples) < EXAMPLES:
+            self.examples.append(ledger_id)
+
+
+@dataclass(slots=True)
+class LedgerStats:
+    """Totals from a scan of all ledger metadata. A ledger can be counted in several tallies."""
+
+    count: int = 0
+    open: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers that are not closed. Their metadata does not show whether the writer is still alive."""
+    oldest_open_ms: int | None = None
+    """The creation time of the oldest open ledger, in epoch milliseconds."""
+    widest: int = 0
+    """The largest ensemble size among the open ledgers."""
+    unreadable: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers with an entry whose bookies are all down."""
+    unrecoverable: LedgerTally = field(default_factory=LedgerTally)
+    """Open ledgers with too few bookies up for recovery to find their last entry."""
+    last_copy: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers with an entry that has lost all replicas but one."""
+    under_replicated: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers with an entry that has lost a replica, but has at least two left."""
+    corrupt: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers whose metadata cannot be parsed."""
+    misplaced: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers whose replicas break the placement policy, although the cluster could satisfy it."""
+    outside_groups: LedgerTally = field(default_factory=LedgerTally)
+    """Ledgers with replicas outside the bookie groups that they are confined to."""
+    group_widths: dict[BookieGroups, int] = field(default_factory=dict)
+    """The largest ensemble size among the ledgers that are confined to each set of groups."""
+    bookies: set[BookieId] = field(default_factory=set)
+    """The bookies that appear in any ledger's ensembles."""
+    stored: Counter[BookieId] = field(default_factory=Counter)
+    """The bytes that the metadata assigns to each bookie."""
+    newest_width: int = 0
+    """The ensemble size of the ledger with the highest id."""
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """The input of the checks: the state of the bookies, of autorecovery and of the ledgers."""
+
+    initialised: bool = True
+    now_ms: int = 0
+    """The start of the inspection by the local clock, in epoch milliseconds."""
+    writable: frozenset[BookieId] = frozenset()
+    read_only: frozenset[BookieId] = frozenset()
+    cookies: frozenset[BookieId] = frozenset()
+    """The bookies that have a cookie, and so belong to the cluster."""
+    thresholds: Thresholds = Thresholds()
+    bookies: dict[BookieId, Probe] = field(default_factory=dict)
+    """The probe of each registered bookie."""
+    services: dict[BookieId, BookieServiceInfo] = field(default_factory=dict)
+    """The endpoints and properties in each bookie's registration."""
+    disks: dict[BookieId, list[DiskReport]] = field(default_factory=dict)
+    """Each bookie's disks that are full or almost full. Java bookies report none."""
+    health: dict[BookieId, Health] = field(default_factory=dict)
+    """The health report that each bookie has published. Java bookies publish none."""
+    waiting: dict[BookieId, dict[str, str]] = field(default_factory=dict)
+    """For each bookie that is down because it waits for a disk: why each failed directory is not substituted."""
+    auditor: BookieId | None = None
+    repair_enabled: bool = True
+    delay: int = 0
+    """The cluster's `lostBookieRecoveryDelay`, in seconds."""
+    marked: LedgerTally = field(default_factory=LedgerTally)
+    """The ledgers that are marked for repair."""
+    oldest_mark_ms: int | None = None
+    health_check: bool = True
+    refilling: frozenset[BookieId] = frozenset()
+    """The bookies that lost data and have not copied all of it back yet."""
+    restore: HoldStatus | None = None
+    """The suspension of garbage collection after a restore of the metadata store, if one is in effect."""
+    rebalance: RebalanceStatus | None = None
+    """The status of the latest `rebalance --apply`."""
+    rebalancing: bool = False
+    groups: dict[BookieId, Collection[str]] = field(default_factory=dict)
+    """The groups of each writable bookie. They are read only if some ledger is confined to groups."""
+    ledgers: LedgerStats = field(default_factory=LedgerStats)
+
+    @property
+    def available(self) -> frozenset[BookieId]:
+        """The registered bookies, writable or read-only."""
+        return self.writable | self.read_only
+
+    @property
+    def down(self) -> frozenset[BookieId]:
+        """The bookies that belong to the cluster but are not registered."""
+        return self.cookies - self.available

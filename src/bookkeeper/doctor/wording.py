@@ -1,0 +1,29 @@
+"""Phrases and formatting that the messages of several checks share."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from .snapshot import Snapshot
+
+LIST_LOSSES = "If that is impossible, `bookkeeper losses` shows what would be lost"
+
+
+def restart_advice(snapshot: Snapshot) -> str:
+    absent = snapshot.ledgers.bookies - snapshot.available or snapshot.down
+    return f"start {listed(absent)} again" if absent else "start bookies"
+
+
+def listed(bookies: Collection[str]) -> str:
+    return ", ".join(sorted(bookies))
+
+
+def counted(number: int, one: str) -> str:
+    return f"{number:,} {one}{'' if number == 1 else 's'}"
+
+
+def duration(seconds: float) -> str:
+    for size, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} seconds"
