@@ -12,11 +12,11 @@ import pytest
 from typer.testing import CliRunner
 
 import bookkeeper
+from bookkeeper.administration.backup.files import back_up, verify
+from bookkeeper.administration.backup.namespaces import read_namespace
+from bookkeeper.administration.backup.restore import restore
 from bookkeeper.bookie.storage.gc import ledgers as collection
 from bookkeeper.cli.app import app
-from bookkeeper.cli.metadata.backup import back_up, verify
-from bookkeeper.cli.metadata.namespaces import read_namespace
-from bookkeeper.cli.metadata.restore import restore
 from bookkeeper.cli.session import driver_of
 from bookkeeper.errors import BookKeeperError, InvalidCookieError, LedgerFencedError
 from bookkeeper.metadata.formats.backup import BackupError

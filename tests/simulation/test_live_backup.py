@@ -4,7 +4,8 @@ from io import BytesIO
 
 import pytest
 
-from bookkeeper.cli.metadata.backup import read_lines, write_backup
+from bookkeeper.administration.backup.export import write_backup
+from bookkeeper.administration.backup.files import read_lines
 from bookkeeper.metadata.formats.backup import Header, Ledger, TreeNode
 from bookkeeper.metadata.records.restores import Restores
 from bookkeeper.simulation.workloads.streams.base import namespace_on

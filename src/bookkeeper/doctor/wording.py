@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
-from .snapshot import Snapshot
+from .snapshot import EXAMPLES, LedgerTally, Snapshot
 
 LIST_LOSSES = "If that is impossible, `bookkeeper losses` shows what would be lost"
 
@@ -16,6 +16,22 @@ def restart_advice(snapshot: Snapshot) -> str:
 
 def listed(bookies: Collection[str]) -> str:
     return ", ".join(sorted(bookies))
+
+
+def examples(names: Iterable[str]) -> str:
+    """Join the first few names, with an ellipsis if there are more."""
+    names = list(names)
+    return ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
+
+
+def some_ledgers(tally: LedgerTally) -> str:
+    """Format a count of ledgers with its examples: `9 ledgers (1, 2, 3, 4, 5, ...)`."""
+    more = ", ..." if tally.count > len(tally.examples) else ""
+    return f"{counted(tally.count, 'ledger')} ({', '.join(map(str, tally.examples))}{more})"
+
+
+def reason(error: Exception) -> str:
+    return str(error) or type(error).__name__
 
 
 def counted(number: int, one: str) -> str:

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import bookkeeper
-from bookkeeper.cli.doctor import orphans
+from bookkeeper.administration.diagnosis import orphans
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams import abandoned

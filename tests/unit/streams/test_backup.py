@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from bookkeeper import CompactionPolicy, PublishKey, open_namespace
-from bookkeeper.cli.metadata.namespaces import read_namespace, write_namespace
+from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.publishing import publisher

@@ -22,7 +22,7 @@ from bookkeeper import (
     TxId,
     WritePolicy,
 )
-from bookkeeper.cli.metadata.namespaces import read_namespace, write_namespace
+from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.errors import (
     BKError,
     ConfigurationError,

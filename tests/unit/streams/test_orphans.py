@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from bookkeeper import Namespace, Orphans, open_namespace
-from bookkeeper.cli.doctor import orphans as doctor
+from bookkeeper.administration.diagnosis import orphans as doctor
 from bookkeeper.errors import IncorrectParameterError, NotEnoughBookiesError, NotOwnerError
 from bookkeeper.metadata.orphan_counts import read_counts
 from bookkeeper.metadata.restores import Hold, RestoreRecords

@@ -1,1 +1,1 @@
-"""The `doctor` command, and its checks of streams and topics."""
+"""The `doctor` command."""

@@ -8,6 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from ... import compiled
+from ...administration.diagnosis.streams import stream_findings
+from ...administration.diagnosis.topics import MAX_LAG
 from ...doctor.checks import run_checks
 from ...doctor.findings import Finding, Severity
 from ...doctor.inspection import inspect_cluster
@@ -29,8 +31,6 @@ from ..output import (
 )
 from ..session import Access, open_session
 from ..settings import ClusterOptions
-from .streams import stream_findings
-from .topics import MAX_LAG
 
 EXIT_UNREACHABLE = EXIT_USAGE
 """The exit code if the cluster cannot be inspected."""

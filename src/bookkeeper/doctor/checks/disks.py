@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ...bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
 from ..findings import Finding, Severity
-from ..snapshot import Snapshot
-from ..wording import LIST_LOSSES, counted, listed, restart_advice
+from ..snapshot import LedgerTally, Snapshot
+from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
 
 RESTORE_DISK = "bookkeeper shell restore-disk DIRECTORY"
 
@@ -38,8 +38,7 @@ def entries_lost(snapshot: Snapshot) -> Finding | None:
         "entries-lost",
         Severity.DANGER,
         "; ".join(
-            f"{bookie} has lost entries of {counted(health.unrestored_count, 'ledger')} "
-            f"({', '.join(map(str, health.unrestored))}{', ...' * (health.unrestored_count > len(health.unrestored))}) "
+            f"{bookie} has lost entries of {some_ledgers(LedgerTally(health.unrestored_count, health.unrestored))} "
             "and finds no copy"
             for bookie, health in stuck.items()
         ),
@@ -58,8 +57,7 @@ def entries_damaged(snapshot: Snapshot) -> Finding | None:
         "entries-damaged",
         Severity.WARNING,
         "; ".join(
-            f"{bookie} cannot read entries of {counted(health.damaged_count, 'ledger')} "
-            f"({', '.join(map(str, health.damaged))}{', ...' * (health.damaged_count > len(health.damaged))})"
+            f"{bookie} cannot read entries of {some_ledgers(LedgerTally(health.damaged_count, health.damaged))}"
             for bookie, health in found.items()
         ),
         "a writable bookie fetches them from the other replicas, so keep all bookies running. If this stays, see the "

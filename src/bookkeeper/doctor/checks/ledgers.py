@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...metadata.restores import UNREPORTED_REMEDY, HoldStatus
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, LedgerTally, Snapshot
-from ..wording import LIST_LOSSES, counted, duration, restart_advice
+from ..wording import LIST_LOSSES, counted, duration, restart_advice, some_ledgers
 
 OLD_LEDGER_SECONDS = 24 * 3600
 
@@ -163,12 +163,8 @@ def open_ledgers(snapshot: Snapshot) -> Finding | None:
     )
 
 
-def _ledgers(kind: LedgerTally, severity: Severity, name: str, what: str, advice: str) -> Finding | None:
-    if not kind.count:
-        return None
-    some = ", ".join(map(str, kind.examples))
-    more = ", ..." if kind.count > len(kind.examples) else ""
-    return Finding(name, severity, f"{counted(kind.count, 'ledger')} ({some}{more}) {what}", advice)
+def _ledgers(tally: LedgerTally, severity: Severity, name: str, what: str, advice: str) -> Finding | None:
+    return Finding(name, severity, f"{some_ledgers(tally)} {what}", advice) if tally.count else None
 
 
 def _repair_advice(snapshot: Snapshot) -> str:

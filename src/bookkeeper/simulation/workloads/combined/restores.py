@@ -12,8 +12,9 @@ from functools import partial
 from io import BytesIO
 from typing import TypeVar
 
-from ....cli.metadata.backup import read_lines, verify, write_backup
-from ....cli.metadata.restore import restore
+from ....administration.backup.export import write_backup
+from ....administration.backup.files import read_lines, verify
+from ....administration.backup.restore import restore
 from ....errors import BookKeeperError, NoSuchRecord, RecordChanged
 from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
 from ....metadata.formats.ledger import parse

@@ -10,15 +10,15 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from ...errors import NotInitialized
-from ...metadata.formats.backup import BackupError
-from ...metadata.restores import RestoreRecords
-from ..options import grouped
-from ..output import EXIT_USAGE, activity, counted, fail, print_line, print_notice
-from ..session import Access, Session, run_on_cluster
-from ..settings import ClusterOptions
-from .backup import Contents, back_up, verify
-from .restore import restore
+from ..administration.backup.files import Contents, back_up, verify
+from ..administration.backup.restore import restore
+from ..errors import NotInitialized
+from ..metadata.formats.backup import BackupError
+from ..metadata.restores import RestoreRecords
+from .options import grouped
+from .output import EXIT_USAGE, activity, counted, fail, print_line, print_notice
+from .session import Access, Session, run_on_cluster
+from .settings import ClusterOptions
 
 app = typer.Typer(help="Back up and restore the metadata store.", no_args_is_help=True, add_completion=False)
 

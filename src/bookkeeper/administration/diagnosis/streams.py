@@ -1,4 +1,4 @@
-"""The `doctor` command's checks of the streams of a cluster. Reads only."""
+"""Checks the streams of a cluster. Reads only."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from ... import Namespace, StreamEmptyError, open_namespace
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
+from ...doctor.wording import counted, examples, reason
 from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
 from ...streams.internal import NEWEST, RECOVERED_AT_ONCE, Stream, Topics, last_record, retained
-from ..metadata.namespaces import find_namespaces
-from ..output import counted, text_of
+from ..backup.namespaces import find_namespaces
 from .orphans import orphan_findings
-from .topics import MAX_LAG, examples, topic_findings
+from .topics import MAX_LAG, topic_findings
 
 TIMEOUT_SECONDS = 60.0
 
@@ -40,7 +40,7 @@ async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_le
                         found.append(_missing_last_records(path, gaps))
                     found += await _merging_disabled(namespace)
     except (BookKeeperError, TimeoutError) as error:
-        found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
+        found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {reason(error)}"))
     return found
 
 

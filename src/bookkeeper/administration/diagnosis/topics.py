@@ -1,14 +1,14 @@
-"""The `doctor` command's checks of the topics and consumer groups of a namespace. Reads only."""
+"""Checks the topics and consumer groups of a namespace. Reads only."""
 
 from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from ... import Namespace
 from ...doctor.findings import Finding, Severity
-from ...doctor.snapshot import EXAMPLES
+from ...doctor.wording import counted, examples, reason
 from ...errors import BookKeeperError
 from ...streams.internal import (
     NO_LEADER,
@@ -26,7 +26,6 @@ from ...streams.internal import (
     read_groups,
     read_stored,
 )
-from ..output import counted, text_of
 
 MAX_LAG = 100_000
 LAG_TIMEOUT_SECONDS = 20.0
@@ -58,14 +57,9 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
             found += _lagging(path, groups, lags, max_lag)
             found += await _ahead(namespace, groups, lags)
     except (BookKeeperError, TimeoutError) as error:
-        what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
+        what = f"the lag of the consumer groups in {path} is unknown: {reason(error)}"
         found.append(Finding("streams-unchecked", Severity.NOTE, what))
     return found
-
-
-def examples(names: Iterable[str]) -> str:
-    names = list(names)
-    return ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
 
 
 def _command(words: str, path: str) -> str:

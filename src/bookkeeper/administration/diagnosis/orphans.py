@@ -1,4 +1,4 @@
-"""The `doctor` command's check for ledgers that no stream references. Reads only."""
+"""Checks a namespace for ledgers that no stream references. Reads only."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import shlex
 from ... import Namespace
 from ...doctor.findings import Finding, Severity
 from ...doctor.snapshot import LedgerTally
+from ...doctor.wording import some_ledgers
 from ...streams.internal import read_intents
-from ..output import counted
 
 ORPHAN_AGE_MS = 60_000
 """Minimum age of a reported unused ledger. A younger one probably belongs to a writer that is starting a segment."""
@@ -24,15 +24,10 @@ async def orphan_findings(namespace: Namespace) -> list[Finding]:
             unused.add(each.ledger_id)
     maintain = f"`bookkeeper stream maintain --namespace {shlex.quote(namespace.path)}`"
     if kept.count:
-        what = f"{_ledgers(kept)} with entries, which no stream of {namespace.path} references"
+        what = f"{some_ledgers(kept)} with entries, which no stream of {namespace.path} references"
         advice = f"restore a newer backup, or save the entries, run `bookkeeper ledger delete LEDGER` and {maintain}"
         found.append(Finding("orphan-entries", Severity.WARNING, f"the cluster has {what}", advice))
     if unused.count:
-        what = f"crashed writers of {namespace.path} left up to {_ledgers(unused)} unused"
+        what = f"crashed writers of {namespace.path} left up to {some_ledgers(unused)} unused"
         found.append(Finding("orphan-ledgers", Severity.NOTE, what, f"{maintain} deletes them after a grace period"))
     return found
-
-
-def _ledgers(kind: LedgerTally) -> str:
-    more = ", ..." if kind.count > len(kind.examples) else ""
-    return f"{counted(kind.count, 'ledger')} ({', '.join(map(str, kind.examples))}{more})"

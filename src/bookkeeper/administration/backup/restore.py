@@ -21,7 +21,7 @@ from ...metadata.restores import Hold, RestoreRecords
 from ...metadata.walking import AT_ONCE, concurrently
 from ...runtime import Runtime
 from ...types import parse_bookie_id
-from .backup import Contents, read_lines
+from .files import Contents, read_lines
 from .namespaces import belongs_to, is_bound, rebound, write_namespace
 
 
