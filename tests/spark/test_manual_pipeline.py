@@ -13,6 +13,7 @@ import bookkeeper.sync
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.spark.session import close_idle
+from tests.support.pages import example
 from tests.support.waiting import wait_until
 
 from .test_page import blocks
@@ -48,8 +49,7 @@ def test_the_pipeline_runs_while_files_arrive_and_gain_a_column(tmp_path, shared
 
     def revenue():
         names["query"].processAllAvailable()
-        run("open_reader")
-        return {shop: str(value) for shop, value in names["current"].items()}
+        return {shop: str(value) for shop, value in pipeline["current_revenue"](uri).items()}
 
     def latest():
         names["latest"].processAllAvailable()
@@ -61,7 +61,8 @@ def test_the_pipeline_runs_while_files_arrive_and_gain_a_column(tmp_path, shared
     (tmp_path / "input/1.csv").write_text("id,shop,price\n1,Lyon,9.50\n2,Oslo,1.00\n2,Oslo,2.00\n")
     with standalone(tmp_path / "cluster") as (uri, spark):
         names = {"spark": spark, "uri": uri, "bookkeeper": bookkeeper}
-        run('"purchases", "/')
+        pipeline = example("spark_pipeline.py")
+        names["ingest"], names["query"] = pipeline["start"](spark, uri, tmp_path / "input", tmp_path / "state")
         run("def keep_latest")
         assert revenue() == {"Lyon": "9.50", "Oslo": "3.00"}
         assert latest() == [(1, Decimal("9.50"), None), (2, 2, None)]

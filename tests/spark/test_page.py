@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from pyspark.sql import SparkSession
 import bookkeeper
 import bookkeeper.spark
 import bookkeeper.sync
+from tests.support.pages import ROOT
 from tests.support.waiting import wait_until
 
 from .support import LiveCluster
@@ -92,15 +92,19 @@ def run_block(code: str, names: dict[str, Any], spark: SparkSession) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.long
 def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
+    program = [sys.executable, ROOT / "examples/spark_pipeline.py", orders.streams.where, "data/input", "data/state"]
+    with subprocess.Popen(program, cwd=orders.directory, stdout=subprocess.PIPE, text=True) as pipeline:
+        try:
+            assert pipeline.stdout.readline() == "Lyon 9.50\n"
+        finally:
+            pipeline.terminate()
     names: dict[str, Any] = {}
     for code in blocks("python", orders.places):
         run_block(code, names, spark)
-    assert names["ingest"].stop().rows == 1
     assert names["arriving"].stop().rows == names["cheap"].count() == 1
     assert names["report"].clean
     assert names["df"].count() == 12 * 300
     assert names["records"].count() >= CLICKS
-    assert names["current"] == {"Lyon": Decimal("9.50")}
 
 
 @pytest.mark.timeout(1800)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from bookkeeper.runtime.ports import free_port
 
@@ -31,6 +33,8 @@ def run(script: str, directory: Path, commands: Path | None = None) -> str:
 
     `commands` is the `bin` directory of another installation to use.
     """
+    if not (directory / "examples").exists():
+        (directory / "examples").symlink_to(ROOT / "examples")
     commands = commands or _commands_of_this_python(directory / "bin")
     environ = {**os.environ, "PATH": f"{commands}:{os.environ['PATH']}"}
     environ.pop("BOOKKEEPER_URI", None)
@@ -49,6 +53,11 @@ def run(script: str, directory: Path, commands: Path | None = None) -> str:
     assert shell.returncode == 0, output
     assert "Traceback" not in output, output
     return output
+
+
+def example(name: str) -> dict[str, Any]:
+    """Load a program of `examples/` without running its `main`, and return its names."""
+    return runpy.run_path(str(ROOT / "examples" / name))
 
 
 def save(name: str, text: str) -> str:

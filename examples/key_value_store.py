@@ -1,0 +1,89 @@
+"""A key-value store with failover, whose changes are the records of a stream.
+
+    export BOOKKEEPER_URI=sqlite:///tmp/bk/meta.db
+    python3 examples/key_value_store.py
+
+Type `put KEY VALUE`, `get KEY` or `snapshot`. A second process waits until the first one ends, and then takes over.
+"""
+
+import asyncio
+import json
+import os
+import sys
+
+import bookkeeper
+
+
+class Store:
+    """A dictionary whose changes are records of one stream, and its snapshots records of another."""
+
+    def __init__(self, namespace: bookkeeper.Namespace, name: str) -> None:
+        self.data: dict[str, str] = {}
+        self._namespace = namespace
+        self._name, self._snapshot_name = name, f"{name}-snapshots"
+        self._next = bookkeeper.EARLIEST  # the first change that is not in `data`
+
+    async def open(self) -> None:
+        """Become the owner, waiting for the previous one to leave, and replay."""
+        self._log = await self._namespace.open_writer(self._name, create=True, lock_timeout=None)
+        self._snapshots = await self._namespace.open_writer(self._snapshot_name, create=True)
+        try:
+            snapshot = json.loads((await self._namespace.last(self._snapshot_name)).payload)
+            self.data, self._next = snapshot["data"], bookkeeper.Position.parse(snapshot["next"])
+        except bookkeeper.StreamEmptyError:
+            pass  # no snapshot yet
+        async with self._namespace.open_reader(self._name, self._next, tail=False) as reader:
+            async for change in reader:
+                self._apply(change.position, change.payload)
+
+    def _apply(self, position: bookkeeper.Position, payload: bytes) -> None:
+        key, value = json.loads(payload)
+        self.data[key] = value
+        self._next = position.next()
+
+    async def get(self, key: str) -> str | None:
+        """Never returns a value that another owner has replaced."""
+        await self._log.confirm_ownership()
+        return self.data.get(key)
+
+    async def put(self, key: str, value: str) -> None:
+        """Concurrent calls complete, and are applied, in stream order."""
+        payload = json.dumps([key, value]).encode()
+        self._apply(await self._log.append_nowait(payload), payload)
+
+    async def snapshot(self) -> None:
+        """Store the whole state, then truncate what it replaces."""
+        here = self._next
+        state = json.dumps({"data": self.data, "next": str(here)})  # at most 1 MB; use a ledger for a larger one
+        stored = await self._snapshots.append(state.encode())
+        await self._snapshots.flush()
+        for writer, name, begin in (
+            (self._log, self._name, here),
+            (self._snapshots, self._snapshot_name, stored),
+        ):
+            await writer.roll()  # only closed segments are truncated
+            await self._namespace.truncate(name, begin, delete=True)
+
+
+async def main() -> None:
+    async with (
+        bookkeeper.connect(os.environ["BOOKKEEPER_URI"]) as bk,
+        bookkeeper.open_namespace("/streams", client=bk) as namespace,
+    ):
+        store = Store(namespace, "kv")
+        await store.open()
+        print("open", flush=True)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            match line.split():
+                case ["put", key, value]:
+                    await store.put(key, value)
+                    print(key, "=", value, flush=True)
+                case ["get", key]:
+                    print(key, "is", await store.get(key), flush=True)
+                case ["snapshot"]:
+                    await store.snapshot()
+                    print("snapshot", flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
