@@ -10,7 +10,7 @@ import pytest
 
 import bookkeeper.sync
 from bookkeeper import Codec, KeyedRecord, MergingPolicy, StreamPolicy, WritePolicy
-from bookkeeper.cli.metadata.backup import read_lines
+from bookkeeper.administration.backup.files import read_lines
 from bookkeeper.metadata.formats.backup import Ledger, TreeNode
 from bookkeeper.testing import EmbeddedCluster
 

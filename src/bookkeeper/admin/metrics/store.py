@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from typing import Protocol
 
 from ...errors import BookKeeperError
-from ...metadata.api import MetadataDriver
 from ...runtime import Runtime, guarded
 
 log = logging.getLogger(__name__)
@@ -16,10 +16,16 @@ INTERVAL_SECONDS = 3.0
 TIMEOUT_SECONDS = 5.0
 
 
+class Store(Protocol):
+    """A metadata driver, or `Admin.cluster`."""
+
+    async def is_available(self) -> bool: ...
+
+
 class StoreMonitor:
     """Checks a driver periodically. Session events are not enough: only a reachable server can report an expiry."""
 
-    def __init__(self, runtime: Runtime, driver: Callable[[], MetadataDriver | None]) -> None:
+    def __init__(self, runtime: Runtime, driver: Callable[[], Store | None]) -> None:
         """`driver` returns None while the process has no open driver."""
         self._runtime = runtime
         self._driver = driver
@@ -42,7 +48,7 @@ class StoreMonitor:
                 if (driver := self._driver()) is not None:
                     await self._check(driver)
 
-    async def _check(self, driver: MetadataDriver) -> None:
+    async def _check(self, driver: Store) -> None:
         started = self._runtime.now()
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
