@@ -24,6 +24,7 @@ LAYERS: dict[str, int] = {
     "config": 0,
     "promises": 0,
     "properties": 0,
+    "record_format": 0,
     "runtime": 0,
     "units": 0,
     "version": 0,
