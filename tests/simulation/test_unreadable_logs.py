@@ -253,3 +253,36 @@ def test_a_lost_index_is_rebuilt_despite_a_bad_sector(bad_sectors, engine, lost,
                 await read(s, (ledger_id, ENTRIES))
 
     play(scenario, settings=settings(engine))
+
+
+@pytest.mark.parametrize(("engine", "lost"), [(ENGINES[0], ["ledgers", "locations"]), (ENGINES[1], [CATALOG, "0"])])
+def test_entries_that_a_rebuild_has_skipped_are_kept_until_peers_supply_them(bad_sectors, engine, lost):
+    async def collect(s):
+        for _ in range(4):
+            s.cluster.bookies["b1"].storage.garbage_collector.force()
+            await asyncio.sleep(60)
+
+    async def scenario(s):
+        bk = await fill(s)
+        ((path, inode),) = logs(s).items()
+        bad_sectors[id(inode)] = range(HEADER_SIZE + 300, HEADER_SIZE + 310)
+        for ledger_id in range(LEDGERS - 1):  # so that the log is due for compaction
+            s.history.forget(ledger_id)
+            await s.on("w", bk.delete_ledger(ledger_id))
+        files = s.cluster.client_runtime("b1").files
+        for name in lost:
+            files.remove_tree(f"/ledgers/current/{name}")
+        files.fsync_dir("/ledgers/current")
+        s.cluster.machine("b1").kill()
+        for peer in ("b2", "b3"):
+            s.cut("b1", peer)
+        assert await s.cluster.start_bookie("b1")
+        await collect(s)
+        assert path in logs(s)
+        for peer in ("b2", "b3"):
+            s.cut("b1", peer, False)
+        await collect(s)
+        assert await read(s, (LEDGERS - 1, ENTRIES - 1))
+        assert path not in logs(s)
+
+    play(scenario, settings=settings(engine))

@@ -42,7 +42,7 @@ from ....runtime.waiting.rate_limit import RateLimit
 from ...stats import OpStats
 from ..compaction import BATCH_BYTES, BATCH_ENTRIES, LiveEntries
 from ..index.api import IndexDamagedError
-from ..index.ledger_data import ALL_ENTRIES
+from ..index.ledger_data import ALL_ENTRIES, NEEDS_INTEGRITY_CHECK
 from ..partition import Partition
 from .by_index import move_by_index
 from .hours import CompactionHours
@@ -430,7 +430,10 @@ class GarbageCollector:
             if (use := uses.get(log_id)) is not None and use.proven and use.ledgers == {}:
                 await self._delete(number, directory, log_id, None)
             elif use is not None:
-                await self._prove_and_delete(number, directory, log_id)
+                try:
+                    await self._prove_and_delete(number, directory, log_id)
+                except IndexDamagedError as error:
+                    log.warning("%s is kept for now: %s", directory.log_path(log_id), error)
 
     def _unverified_logs(self, number: int) -> dict[int, None]:
         """The ids of the entry logs whose list of ledgers is unverified and has not been checked against the index."""
@@ -438,6 +441,13 @@ class GarbageCollector:
         return {log_id: None for log_id, use in self._uses[number].items() if not use.proven and log_id not in walked}
 
     async def _count_pointers(self, number: int, log_id: int) -> int:
+        """Count the index entries that point into a log which cannot be scanned to its end.
+
+        Raises `IndexDamagedError` until a refill has finished: a rebuilt index lacks the records that follow the log's
+        damage, and they may be the last copies.
+        """
+        if await self._directories[0].state_flags() & NEEDS_INTEGRITY_CHECK:
+            raise IndexDamagedError("it cannot be read to its end, and the bookie is still restoring lost entries")
         return await self._pointers[number].count(log_id, self._unverified_logs(number))
 
     async def _compact_logs(self, forced: tuple[bool, bool]) -> None:
@@ -621,9 +631,8 @@ class GarbageCollector:
         try:
             if await self._worker.submit(check.next_batch):
                 return  # a ledger was recreated meanwhile; the next pass will see it
-        except IndexDamagedError as error:
-            log.warning("%s is kept for now: %s", directory.log_path(log_id), error)
-            return
+        except IndexDamagedError:
+            raise
         except CorruptStorageError as error:
             self._keep(number, directory, log_id, str(error))
             return
