@@ -12,7 +12,8 @@ import pytest
 from typer.testing import CliRunner
 
 import bookkeeper
-from bookkeeper.administration.backup.files import back_up, verify
+from bookkeeper.administration.admin import connect_admin
+from bookkeeper.administration.backup.files import verify
 from bookkeeper.administration.backup.namespaces import read_namespace
 from bookkeeper.administration.backup.restore import restore
 from bookkeeper.bookie.storage.gc import ledgers as collection
@@ -313,9 +314,13 @@ async def test_a_running_bookie_survives_a_wiped_store_and_resumes_after_the_res
 
 
 @pytest.fixture
-async def source(tmp_path):
+def runtime():
+    return RealRuntime()
+
+
+@pytest.fixture
+async def source(tmp_path, runtime):
     """A small cluster in memory, backed up to `tmp_path / "backup"`."""
-    runtime = RealRuntime()
     async with driver_of("memory://source", runtime) as driver:
         tree = driver.tree
         await driver.admin.init_new_cluster()
@@ -329,8 +334,9 @@ async def source(tmp_path):
         await tree.commit([Create(*record) for record in STREAM.records().items()])
         await tree.enter(STREAM.lock, str)
         await tree.make(STREAM.offload((await tree.get(STREAM.root)).stamp) + "/1")
-        contents, foreign = await back_up(runtime, driver, "memory://source", tmp_path / "backup")
-        assert (contents.namespaces, foreign) == (["/ns"], ["/other"])
+        async with connect_admin("memory://source", runtime=runtime, metadata_only=True) as admin:
+            backup = await admin.backup(tmp_path / "backup")
+        assert (backup.namespaces, backup.skipped_namespaces) == (("/ns",), ("/other",))
         yield driver
 
 
@@ -399,11 +405,12 @@ async def test_a_segment_completed_during_the_backup_is_in_it(source, monkeypatc
     assert new in [node.path for node in await read_namespace(tree, "/ns")]
 
 
-async def test_an_interrupted_backup_leaves_the_previous_one(tmp_path, source):
+async def test_an_interrupted_backup_leaves_the_previous_one(tmp_path, source, runtime):
     previous = (tmp_path / "backup").read_bytes()
-    source.store.faults = Interruption(10)
-    with pytest.raises(InterruptedError):
-        await back_up(RealRuntime(), source, "memory://source", tmp_path / "backup", ["/ns"])
+    async with connect_admin("memory://source", runtime=runtime, metadata_only=True) as admin:
+        source.store.faults = Interruption(10)
+        with pytest.raises(InterruptedError):
+            await admin.backup(tmp_path / "backup", namespaces=["/ns"])
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [previous]
 
 

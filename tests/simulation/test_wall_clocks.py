@@ -43,7 +43,7 @@ READERS = {
     "client/client.py": "a ledger's time of creation, for display",
     "doctor/inspection.py": "how long a ledger has been open or marked, for display",
     "bookie/storage/gc/store_guard.py": "a lower bound of its own sequence number; names a hold",
-    "administration/backup/files.py": "when a backup was taken, for display",
+    "administration/backup/operations.py": "when a backup was taken, for display",
     "administration/backup/restore.py": "names a hold; compared for equality only",
     "metadata/records/driver.py": "names a hold",
     "metadata/records/restores.py": "a lower bound of the id block after a restore; known ids bound it too",

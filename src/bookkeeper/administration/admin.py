@@ -19,7 +19,9 @@ from ..config import ServerConfiguration
 from ..metadata import configured_service_uri, open_driver
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
-from .context import AdminContext, Operations
+from .backup.operations import Backups
+from .context import AdminContext
+from .diagnosis.operations import Diagnostics
 
 
 def connect_admin(
@@ -72,7 +74,7 @@ async def _open_store(uri: str, settings: ServerConfiguration, runtime: Runtime)
     return context
 
 
-class Admin(Operations):
+class Admin(Diagnostics, Backups):
     """Administers a cluster. Create one with `connect_admin`, or from a connected client.
 
     Operations return frozen dataclasses and print nothing. Long ones take a `progress` callback, and can be cancelled

@@ -2,31 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, BinaryIO
+from typing import Annotated
 
 import typer
 
-from ..administration.backup.files import Contents, back_up, verify
-from ..administration.backup.restore import restore
-from ..errors import NotInitialized
-from ..metadata.formats.backup import BackupError
-from ..metadata.restores import RestoreRecords
+from ..administration.admin import Admin
+from ..administration.backup.files import BackupInfo, verify_backup
+from ..administration.backup.operations import RestoreResult
 from .options import grouped
-from .output import EXIT_USAGE, activity, counted, fail, print_line, print_notice
-from .session import Access, Session, run_on_cluster
+from .output import EXIT_USAGE, cli_errors, counted, fail, print_line, print_notice, showing_progress
+from .session import Access, administer
 from .settings import ClusterOptions
+from .shell.cluster import initnewcluster
 
-app = typer.Typer(help="Back up and restore the metadata store.", no_args_is_help=True, add_completion=False)
+app = typer.Typer(help="Create, back up and restore a cluster's metadata.", no_args_is_help=True, add_completion=False)
 
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
 NamespacesOption = Annotated[
     list[str] | None,
     typer.Option("--namespace", metavar="PATH", help="Back up this stream namespace instead of searching. Repeatable."),
 ]
+
+app.command("init")(initnewcluster)
 
 
 @app.command("backup")
@@ -40,27 +39,21 @@ def backup_command(
     """Write the cluster's metadata, including its streams, to FILE. The cluster may be running."""
     if namespaces and no_streams:
         fail("--namespace and --no-streams cannot be combined", EXIT_USAGE)
-    uri = cluster.address()
-
-    async def work(session: Session) -> None:
-        with activity(f"backing up to {file}"):
-            contents, foreign = await back_up(
-                session.runtime, session.driver, uri, file, [] if no_streams else namespaces or None
-            )
-        for path in foreign:
-            print_notice(
-                f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it"
-            )
-        print_line(f"wrote {file}: {_describe(contents)}")
-
-    run_on_cluster(cluster, work, Access.STORE)
+    wanted = [] if no_streams else namespaces or None
+    with showing_progress() as progress:
+        backup = administer(
+            cluster, lambda admin: admin.backup(file, namespaces=wanted, progress=progress), Access.STORE
+        )
+    for path in backup.skipped_namespaces:
+        print_notice(f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it")
+    print_line(f"wrote {file}: {_describe(backup)}")
 
 
 @app.command("verify")
 def verify_command(file: FileArgument) -> None:
     """Check a backup's checksum and show what it holds."""
-    with _verified(file) as (_, contents):
-        print_line(f"intact: {_describe(contents)}")
+    with cli_errors():
+        print_line(f"intact: {_describe(verify_backup(file))}")
 
 
 @app.command("restore")
@@ -68,24 +61,25 @@ def verify_command(file: FileArgument) -> None:
 def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
     """Load FILE into an empty metadata store of any kind. Run it again to complete an interrupted restore."""
     uri = cluster.target()
-    with _verified(file) as (opened, contents):
+    with cli_errors():
+        backup = verify_backup(file)  # before connecting, which creates a missing SQLite store
 
-        async def work(session: Session) -> list[str]:
-            with activity(f"restoring {file}"):
-                kept = await restore(session.runtime, session.driver, uri, opened, contents)
-            if session.driver.restores.id_warning:
-                print_notice(f"warning: {session.driver.restores.id_warning}")
-            return kept
+    async def work(admin: Admin) -> RestoreResult:
+        with showing_progress() as progress:
+            return await admin.restore(await admin.plan_restore(file), progress=progress)
 
-        for path in run_on_cluster(cluster, work, Access.NEW_STORE):
-            print_notice(
-                f"kept namespace {path} as the store has it, instead of loading it from the backup. Unless an "
-                "interrupted run of this restore wrote it, it may lack streams and segments of the backup, or refer "
-                "to ledgers that the backup lacks. To replace it, stop the bookies, run `bookkeeper shell "
-                f"nukeexistingcluster --force`, on ZooKeeper also `zkCli.sh -server HOST:PORT deleteall {path}`, and "
-                "restore again"
-            )
-    print_line(f"restored to {uri}: {_describe(contents)}")
+    result = administer(cluster, work, Access.NEW_STORE)
+    if result.warning:
+        print_notice(f"warning: {result.warning}")
+    for path in result.kept_namespaces:
+        print_notice(
+            f"kept namespace {path} as the store has it, instead of loading it from the backup. Unless an "
+            "interrupted run of this restore wrote it, it may lack streams and segments of the backup, or refer "
+            "to ledgers that the backup lacks. To replace it, stop the bookies, run `bookkeeper shell "
+            f"nukeexistingcluster --force`, on ZooKeeper also `zkCli.sh -server HOST:PORT deleteall {path}`, and "
+            "restore again"
+        )
+    print_line(f"restored to {uri}: {_describe(backup)}")
     print_line(
         "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients. "
         "It resumes by itself if no ledger is at risk."
@@ -103,41 +97,26 @@ def resume_gc_command(
     """Let bookies delete ledgers again after a restore."""
     uri = cluster.target()
 
-    async def work(session: Session) -> None:
-        if not await session.driver.admin.exists():
-            raise NotInitialized(f"there is no cluster at {uri}; check the address")
-        records = RestoreRecords(session.driver, await session.driver.admin.instance_id())
-        status = await records.status()
-        if status is None:
+    async def work(admin: Admin) -> None:
+        if (plan := await admin.plan_resume_gc()) is None:
             print_line(f"garbage collection is not suspended at {uri}")
             return
-        if status.id_warning:
-            print_notice(f"warning: {status.id_warning}")
-        for risk in (risks := status.risks()):
+        if plan.warning:
+            print_notice(f"warning: {plan.warning}")
+        for risk in plan.risks:
             print_notice(risk)
-        if risks and not force:
-            raise BackupError(f"resuming at {uri} may delete this data for good; save it, then pass --force")
-        await records.resume_gc(status.hold.version)
+        if plan.risks and not force:
+            fail(f"resuming at {uri} may delete this data for good; save it, then pass --force")
+        await admin.resume_gc(plan, force=force)
         print_line(f"garbage collection resumed at {uri}")
 
-    run_on_cluster(cluster, work, Access.STORE)
+    administer(cluster, work, Access.STORE)
 
 
-@contextmanager
-def _verified(path: Path) -> Iterator[tuple[BinaryIO, Contents]]:
-    try:
-        with path.open("rb") as file:
-            yield file, verify(file)
-    except OSError as error:
-        fail(f"cannot read {path}: {error.strerror or error}")
-    except BackupError as error:
-        fail(f"{path}: {error}")
-
-
-def _describe(contents: Contents) -> str:
-    taken = datetime.fromtimestamp(contents.header.time_ms / 1000, UTC)
+def _describe(backup: BackupInfo) -> str:
+    taken = datetime.fromtimestamp(backup.time_ms / 1000, UTC)
     return (
-        f"cluster {contents.header.instance_id} as of {taken:%Y-%m-%d %H:%M:%S} UTC, "
-        f"{counted(contents.ledgers, 'ledger')} ({contents.open_ledgers} open), {counted(contents.cookies, 'bookie')}, "
-        f"{counted(len(contents.namespaces), 'stream namespace')}"
-    ) + (f" with {counted(contents.topics, 'topic')}" if contents.topics else "")
+        f"cluster {backup.instance_id} as of {taken:%Y-%m-%d %H:%M:%S} UTC, "
+        f"{counted(backup.ledgers, 'ledger')} ({backup.open_ledgers} open), {counted(backup.bookies, 'bookie')}, "
+        f"{counted(len(backup.namespaces), 'stream namespace')}"
+    ) + (f" with {counted(backup.topics, 'topic')}" if backup.topics else "")

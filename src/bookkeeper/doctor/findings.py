@@ -30,6 +30,10 @@ class Finding:
     advice: str = ""
     """The steps that resolve the problem, or an empty string if there are none."""
 
+    def as_json(self) -> dict[str, str]:
+        """Return the finding as `doctor --json` prints it."""
+        return {"name": self.name, "severity": self.severity.name.lower(), "what": self.what, "advice": self.advice}
+
 
 def by_severity(findings: Iterable[Finding]) -> list[Finding]:
     """Sort findings with the most severe first. Those of equal severity keep their order."""

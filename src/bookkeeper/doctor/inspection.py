@@ -23,17 +23,16 @@ from .misplacement import Misplacement
 from .replicas import replicas_left
 from .snapshot import LedgerStats, Probe, Snapshot
 
-PROGRESS_INTERVAL = 100
-"""The number of ledgers between two progress reports."""
+Visitor = Callable[[int, LedgerMetadata | CorruptMetadata], None]
+"""A callback that receives the id and the metadata of each ledger that a scan has counted."""
 
 
-async def inspect_cluster(client: BookKeeper, progress: Callable[[int], None] = lambda _: None) -> Snapshot:
-    """Read a complete snapshot. `progress` receives the number of ledgers scanned so far. Raises `MetadataError`."""
+async def inspect_cluster(client: BookKeeper, visit: Visitor = lambda *_: None) -> Snapshot:
+    """Read a complete snapshot, which includes a scan of all ledger metadata. Raises `MetadataError`."""
     snapshot = await inspect_status(client)
     if snapshot.initialised:
-        await _inspect_ledgers(client, snapshot, progress)
-        # A bookie that died during its refill has nothing left to copy once its ledgers are re-replicated.
-        snapshot.refilling &= snapshot.ledgers.bookies.union(snapshot.bookies)
+        await inspect_ledgers(client, snapshot, visit)
+        snapshot.drop_finished_refills()
     return snapshot
 
 
@@ -67,18 +66,12 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
 async def inspect_repair_queue(driver: MetadataDriver, snapshot: Snapshot) -> None:
     """Add the ledgers that are marked for repair to a snapshot, without reading their metadata."""
     for ledger_id, time_ms in (await _marks(driver)).items():
-        _count_mark(snapshot, ledger_id, time_ms)
+        snapshot.add_mark(ledger_id, time_ms)
 
 
 async def _marks(driver: MetadataDriver) -> dict[int, int]:
     async with aclosing(driver.underreplication.list()) as marks:
         return {mark.ledger_id: mark.ctime async for mark in marks}
-
-
-def _count_mark(snapshot: Snapshot, ledger_id: int, time_ms: int) -> None:
-    snapshot.marked.add(ledger_id)
-    if time_ms > 0:
-        snapshot.oldest_mark_ms = min(time_ms, snapshot.oldest_mark_ms or time_ms)
 
 
 async def _probe_bookies(client: BookKeeper, registered: frozenset[BookieId]) -> dict[BookieId, Probe]:
@@ -98,7 +91,7 @@ async def _probe_bookies(client: BookKeeper, registered: frozenset[BookieId]) ->
     return dict(zip(bookies, await asyncio.gather(*map(probe, bookies)), strict=True))
 
 
-async def _inspect_ledgers(client: BookKeeper, snapshot: Snapshot, progress: Callable[[int], None]) -> None:
+async def inspect_ledgers(client: BookKeeper, snapshot: Snapshot, visit: Visitor) -> None:
     """Add all ledgers and their repair marks to a snapshot. Marks of deleted ledgers are not counted."""
     driver, available = client.context.driver.unwrapped, snapshot.available
     marks, misplaced = await _marks(driver), Misplacement(client.context.placement, available)
@@ -108,10 +101,8 @@ async def _inspect_ledgers(client: BookKeeper, snapshot: Snapshot, progress: Cal
                 await _check_groups(client.context.placement, snapshot, record)
             classify(snapshot.ledgers, ledger_id, record, available, misplaced)
             if ledger_id in marks:
-                _count_mark(snapshot, ledger_id, marks[ledger_id])
-            if snapshot.ledgers.count % PROGRESS_INTERVAL == 0:
-                progress(snapshot.ledgers.count)
-    progress(snapshot.ledgers.count)
+                snapshot.add_mark(ledger_id, marks[ledger_id])
+            visit(ledger_id, record)
 
 
 async def _check_groups(placement: Placement, snapshot: Snapshot, record: LedgerMetadata) -> None:

@@ -44,6 +44,8 @@ class Thresholds:
     """The used fraction of a bookie's disks. Bookies become read-only at `diskUsageThreshold`, 0.95 by default."""
     slow_seconds: float = 1.0
     """A bookie's response time for a request that needs no disk access."""
+    lag: int = 100_000
+    """The number of records by which a consumer group is behind."""
 
 
 @dataclass(slots=True)
@@ -144,3 +146,13 @@ class Snapshot:
     def down(self) -> frozenset[BookieId]:
         """The bookies that belong to the cluster but are not registered."""
         return self.cookies - self.available
+
+    def add_mark(self, ledger_id: int, time_ms: int) -> None:
+        """Count a ledger that was marked for repair at `time_ms`, which is 0 or less if unknown."""
+        self.marked.add(ledger_id)
+        if time_ms > 0:
+            self.oldest_mark_ms = min(time_ms, self.oldest_mark_ms or time_ms)
+
+    def drop_finished_refills(self) -> None:
+        """Stop counting a bookie as refilling if it is down and all its ledgers were re-replicated to others."""
+        self.refilling &= self.ledgers.bookies.union(self.bookies)

@@ -267,9 +267,9 @@ async def test_a_cluster_is_seen_as_it_is(tmp_path: Path) -> None:
         await driver.underreplication.mark(ledgers[0], ["b9:3181"])
         await driver.underreplication.disable()
         await driver.flags.set_health_check(False)
-        counts: list[int] = []
-        snapshot = await inspect_cluster(client, counts.append)
-        assert (snapshot.ledgers.count, snapshot.ledgers.open.examples, counts[-1]) == (3, [written.id], 3)
+        visited: list[int] = []
+        snapshot = await inspect_cluster(client, lambda ledger_id, _: visited.append(ledger_id))
+        assert (snapshot.ledgers.count, snapshot.ledgers.open.examples, len(visited)) == (3, [written.id], 3)
         assert snapshot.marked.examples == [ledgers[0]]
         assert len(snapshot.writable) == 4
         assert set(snapshot.bookies) == snapshot.writable

@@ -36,20 +36,30 @@ from ...metadata.formats.backup import (
 )
 from ...metadata.walking import AT_ONCE, batches, concurrently
 from ...streams.internal import IDENTIFIER
+from ..progress import Progress, ProgressCallback, ignore
 from .namespaces import read_namespace
 from .stream_copy import open_ledgers
 
 log = logging.getLogger(__name__)
 
 
-async def write_backup(driver: MetadataDriver, header: Header, namespaces: Sequence[str], file: BinaryIO) -> None:
+async def write_backup(
+    driver: MetadataDriver,
+    header: Header,
+    namespaces: Sequence[str],
+    file: BinaryIO,
+    progress: ProgressCallback = ignore,
+) -> None:
     """Write the cluster's metadata and these namespaces to an open file. Raises `MetadataError`, `OSError`."""
-    writer = BackupWriter(file.write)
+    writer, written = BackupWriter(file.write), 0
     writer.add(header)
     async with aclosing(_records(driver, namespaces)) as records:
         async for record in records:
             writer.add(record)
+            if (written := written + 1) % AT_ONCE == 0:
+                progress(Progress("writing records", written))
     writer.finish()
+    progress(Progress("writing records", written, written))
 
 
 async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGenerator[Line, None]:

@@ -1,52 +1,85 @@
-"""Writes and verifies a backup file. It gets its name only after it was synced and read back."""
+"""Creates and verifies backup files.
+
+A backup is written under a temporary name, which only its owner can read, and is renamed after it was synced and read
+back. Syncing and verifying run on a worker thread, because the process may also be serving requests.
+"""
 
 from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from ...errors import (
-    NotInitialized,
-    ServiceUnavailable,
-    StreamMetadataError,
-)
-from ...metadata.api import MetadataDriver
-from ...metadata.formats.backup import (
-    BackupError,
-    Cookie,
-    End,
-    Header,
-    Ledger,
-    Line,
-    TreeNode,
-    parse_backup,
-)
+from ...client.arguments import wrong_type
+from ...errors import StreamMetadataError
+from ...metadata.formats.backup import BackupError, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
 from ...runtime import Runtime
 from ...streams.internal import DIRECTORY, OFFSETS_TOPIC, decode_topics
-from .export import write_backup
-from .namespaces import belongs_to, find_namespaces
 
 LONGEST_LINE = 128 * 1024 * 1024
 """Maximum bytes per line of a backup. It exceeds any store's largest record in Base64."""
 
+FilePath = str | os.PathLike[str]
 
-@dataclass(slots=True)
-class Contents:
-    """The header, checksum and record counts of a verified backup."""
 
-    header: Header
-    sha256: str = ""
+@dataclass(frozen=True, slots=True)
+class BackupInfo:
+    """The origin, checksum and record counts of a verified backup."""
+
+    instance_id: str
+    time_ms: int
+    """The start of the backup, in epoch milliseconds."""
+    sha256: str
+    namespaces: tuple[str, ...]
     ledgers: int = 0
     open_ledgers: int = 0
-    cookies: int = 0
-    namespaces: list[str] = field(default_factory=list)
+    bookies: int = 0
     topics: int = 0
+    skipped_namespaces: tuple[str, ...] = ()
+    """The namespaces that `Admin.backup` left out because they are bound to another cluster or address."""
+
+
+def verify_backup(path: FilePath) -> BackupInfo:
+    """Check a backup file's checksum and count its records. Blocks while it reads the file, and needs no cluster.
+
+    Raises `BackupError` if the file is missing or damaged.
+    """
+    with _naming(path), as_path(path).open("rb") as file:
+        return verify(file)
+
+
+@asynccontextmanager
+async def open_verified(runtime: Runtime, path: FilePath) -> AsyncIterator[tuple[BinaryIO, BackupInfo]]:
+    """Open a backup file and verify it without blocking the event loop. Raises `BackupError`."""
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback((worker := runtime.workers("backup")).close)
+        with _naming(path):
+            file = stack.enter_context(as_path(path).open("rb"))  # closing it also stops the worker
+            info = await worker.submit(verify, file)
+        yield file, info
+
+
+@contextmanager
+def _naming(path: FilePath) -> Iterator[None]:
+    """Turn a failure to read a backup into a `BackupError` that names the file."""
+    try:
+        yield
+    except OSError as error:
+        raise BackupError(f"cannot read {path}: {error.strerror or error}") from error
+    except BackupError as error:
+        raise BackupError(f"{path}: {error}") from None
+
+
+def as_path(path: FilePath) -> Path:
+    if not isinstance(path, str | os.PathLike):
+        wrong_type("the backup file", "a path", path)
+    return Path(path)
 
 
 def read_lines(file: BinaryIO) -> Iterator[Line]:
@@ -55,67 +88,51 @@ def read_lines(file: BinaryIO) -> Iterator[Line]:
     return parse_backup(iter(partial(file.readline, LONGEST_LINE), b""))
 
 
-def verify(file: BinaryIO) -> Contents:
-    """Verify a backup's checksum and count its records. Raises `BackupError`."""
-    lines = read_lines(file)
-    header = next(lines)
+def read_header(file: BinaryIO) -> Header:
+    header = next(read_lines(file))
     assert isinstance(header, Header)
-    contents = Contents(header)
-    for line in lines:
+    return header
+
+
+def verify(file: BinaryIO) -> BackupInfo:
+    """Verify an open backup's checksum and count its records. Raises `BackupError`."""
+    header, namespaces, counts = read_header(file), [], Counter[str]()
+    for line in read_lines(file):
         if isinstance(line, Ledger):
-            contents.ledgers += 1
-            contents.open_ledgers += line.open
+            counts.update(ledgers=1, open_ledgers=line.open)
         elif isinstance(line, Cookie):
-            contents.cookies += 1
+            counts["bookies"] += 1
         elif isinstance(line, TreeNode) and line.path == line.namespace:
-            contents.namespaces.append(line.path)
+            namespaces.append(line.path)
         elif isinstance(line, TreeNode) and line.path == f"{line.namespace}/{DIRECTORY}/topics":
             with suppress(StreamMetadataError):  # a newer format is restored all the same
-                contents.topics += len(decode_topics(line.data, line.path).keys() - {OFFSETS_TOPIC})
-        elif isinstance(line, End):
-            contents.sha256 = line.sha256
-    return contents
+                counts["topics"] += len(decode_topics(line.data, line.path).keys() - {OFFSETS_TOPIC})
+    assert isinstance(line, End)
+    totals = (int(counts[name]) for name in ("ledgers", "open_ledgers", "bookies", "topics"))
+    return BackupInfo(header.instance_id, header.time_ms, line.sha256, tuple(namespaces), *totals)
 
 
-async def back_up(
-    runtime: Runtime, driver: MetadataDriver, uri: str, path: Path, namespaces: Sequence[str] | None = None
-) -> tuple[Contents, list[str]]:
-    """Back up a cluster's metadata. Return the backup's contents, and the skipped namespaces of other clusters.
-
-    If `namespaces` is None, the whole store is searched for stream namespaces. Raises `MetadataError` and `OSError`.
-    """
-    if not await driver.admin.exists():
-        raise NotInitialized(f"there is no cluster at {uri}; check the address")
-    instance_id = await driver.admin.instance_id() or ""
-    header = Header(instance_id=instance_id, time_ms=runtime.wall_ms(), layout=await driver.layout.read())
-    path = path.resolve()  # noqa: ASYNC240
-    _check_destination(path, instance_id)
-    foreign = []
-    if namespaces is None:
-        try:
-            namespaces = await find_namespaces(driver.tree)
-        except ServiceUnavailable as error:
-            raise BackupError(
-                f"cannot search for stream namespaces: {error}; list them with --namespace, or pass --no-streams"
-            ) from None
-        foreign = [each for each in namespaces if not await belongs_to(driver.tree, each, uri, instance_id)]
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
-    try:
-        with open(descriptor, "w+b") as file:  # noqa: ASYNC230  (the command has nothing else to do)
-            await write_backup(driver, header, sorted(set(namespaces) - set(foreign)), file)
-            file.flush()
-            os.fsync(descriptor)
-            contents = verify(file)
+async def replace_backup(runtime: Runtime, path: Path, write: Callable[[BinaryIO], Awaitable[None]]) -> BackupInfo:
+    """Let `write` fill a new file, verify it, and atomically rename it to `path`. On failure, remove the new file."""
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback((worker := runtime.workers("backup")).close)
+        descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
+        stack.callback(Path(temporary).unlink, missing_ok=True)
+        with os.fdopen(descriptor, "w+b") as file:
+            await write(file)
+            info = await worker.submit(_sync_and_verify, file)
         runtime.files.rename(temporary, str(path))
-    except BaseException:
-        with suppress(FileNotFoundError):
-            runtime.files.unlink(temporary)
-        raise
-    runtime.files.fsync_dir(str(path.parent))
-    return contents, foreign
+        await worker.submit(runtime.files.fsync_dir, str(path.parent))
+    return info
 
 
-def _check_destination(path: Path, instance_id: str) -> None:
+def _sync_and_verify(file: BinaryIO) -> BackupInfo:
+    file.flush()
+    os.fsync(file)
+    return verify(file)
+
+
+def check_destination(path: Path, instance_id: str) -> None:
     """Raise `BackupError` if writing to `path` would overwrite anything but a backup with this instance id. This
     protects the last good backup after a cluster is re-initialised."""
     if not path.parent.is_dir():
@@ -123,10 +140,7 @@ def _check_destination(path: Path, instance_id: str) -> None:
     if not path.exists():
         return
     if path.is_file():
-        if not path.stat().st_size:
-            return
         with path.open("rb") as file, suppress(BackupError):
-            header = next(read_lines(file))
-            if isinstance(header, Header) and header.instance_id == instance_id:
+            if not path.stat().st_size or read_header(file).instance_id == instance_id:
                 return
     raise BackupError(f"{path} exists and is not a backup of cluster {instance_id}; choose another file name")

@@ -2,7 +2,7 @@
 
 The first step sets the instance id to a placeholder that names the backup, and the last one sets the real id. In
 between, metadata drivers refuse the store, so nobody takes a record that is still missing for deleted. Every step may
-be repeated: running the command again completes an interrupted restore.
+be repeated: running it again completes an interrupted restore.
 """
 
 from __future__ import annotations
@@ -21,15 +21,19 @@ from ...metadata.restores import Hold, RestoreRecords
 from ...metadata.walking import AT_ONCE, concurrently
 from ...runtime import Runtime
 from ...types import parse_bookie_id
-from .files import Contents, read_lines
+from ..progress import Progress, ProgressCallback, ignore
+from .files import BackupInfo, read_header, read_lines
 from .namespaces import belongs_to, is_bound, rebound, write_namespace
 
 
-async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> str | None:
-    """Return the instance id in the metadata store to restore into. Raises `BackupError` if it holds other data."""
+async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> tuple[str | None, tuple[str, ...]]:
+    """Return the target store's instance id, and the backup's namespaces that it already has.
+
+    Raises `BackupError` if the store holds other data.
+    """
     found = await driver.admin.instance_id()
-    if found == RESTORING + contents.sha256:
-        return found
+    if found == RESTORING + backup.sha256:
+        return found, ()  # nothing else can be read until the restore has resumed
     if found is not None and found.startswith(RESTORING):
         raise BackupError(
             f"{uri} holds an incomplete restore of another backup (checksum {found.removeprefix(RESTORING)}); "
@@ -39,35 +43,47 @@ async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> 
         async with aclosing(driver.ledgers.ranges()) as ranges:
             has_ledgers = await anext(ranges, None) is not None
         if has_ledgers or (await driver.discovery.list_all()).value:
-            which = "this cluster" if found == contents.header.instance_id else f"another cluster ({found})"
+            which = "this cluster" if found == backup.instance_id else f"another cluster ({found})"
             raise BackupError(
                 f"{uri} already holds ledgers or bookies of {which}, and a restore never overwrites metadata; restore "
                 "to a new address, or back that cluster up and remove it with `bookkeeper shell nukeexistingcluster` "
                 "(on ZooKeeper, also remove its stream namespaces with `zkCli.sh deleteall PATH`)"
             )
-    for path in contents.namespaces:
-        node, listing = await driver.tree.get(path, fresh=True), await driver.tree.children(path)
-        if is_bound(node) and await belongs_to(driver.tree, path, uri, contents.header.instance_id):
-            continue
-        if (node and node.data) or (listing and listing.names):
-            raise BackupError(f"cannot restore namespace {path}: the store holds other data there; remove it first")
-    return found
-
-
-async def restore(runtime: Runtime, driver: MetadataDriver, uri: str, file: BinaryIO, contents: Contents) -> list[str]:
-    """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
-    header, placeholder = contents.header, RESTORING + contents.sha256
-    await driver.restores.set_instance_id(await check_target(driver, uri, contents), placeholder)
-    await driver.restores.prepare(header.layout)
     kept = []
+    for path in backup.namespaces:
+        node, listing = await driver.tree.get(path, fresh=True), await driver.tree.children(path)
+        if is_bound(node) and await belongs_to(driver.tree, path, uri, backup.instance_id):
+            kept.append(path)
+        elif (node and node.data) or (listing and listing.names):
+            raise BackupError(f"cannot restore namespace {path}: the store holds other data there; remove it first")
+    return found, tuple(kept)
+
+
+async def restore(
+    runtime: Runtime,
+    driver: MetadataDriver,
+    uri: str,
+    file: BinaryIO,
+    backup: BackupInfo,
+    progress: ProgressCallback = ignore,
+) -> list[str]:
+    """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
+    header, placeholder = read_header(file), RESTORING + backup.sha256
+    found, _ = await check_target(driver, uri, backup)
+    await driver.restores.set_instance_id(found, placeholder)
+    await driver.restores.prepare(header.layout)
+    kept, loaded = [], 0
     for path, lines in groupby(read_lines(file), lambda line: line.namespace if isinstance(line, TreeNode) else None):
         if path is None:
             while batch := list(islice(lines, AT_ONCE)):
-                await concurrently(_apply(driver, line, contents) for line in batch)
+                await concurrently(_apply(driver, line, backup) for line in batch)
+                loaded += sum(isinstance(line, Ledger) for line in batch)
+                progress(Progress("restoring ledgers", loaded, backup.ledgers))
         elif (node := await driver.tree.get(path, fresh=True)) and is_bound(node):
             await driver.tree.write(path, rebound(node.data, uri), node.version)
             kept.append(path)
         else:
+            progress(Progress(f"restoring namespace {path}"))
             await write_namespace(driver.tree, [line for line in lines if isinstance(line, TreeNode)], uri)
     hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
     await RestoreRecords(driver, header.instance_id).suspend_gc(hold)
@@ -75,7 +91,7 @@ async def restore(runtime: Runtime, driver: MetadataDriver, uri: str, file: Bina
     return kept
 
 
-async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None:
+async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None:
     repair = driver.underreplication
     match line:
         case Ledger():
@@ -94,7 +110,7 @@ async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None
                 await repair.set_lost_bookie_recovery_delay(line.recovery_delay)
             if line.bookie_mapping:
                 await update_record(driver.tree, partial(_add_missing, line.bookie_mapping))
-        case End() if line.sha256 != contents.sha256:
+        case End() if line.sha256 != backup.sha256:
             raise BackupError("the backup file changed during the restore; run the command again with the original")
 
 

@@ -14,12 +14,12 @@ from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadat
 from ...streams.internal import NEWEST, RECOVERED_AT_ONCE, Stream, Topics, last_record, retained
 from ..backup.namespaces import find_namespaces
 from .orphans import orphan_findings
-from .topics import MAX_LAG, topic_findings
+from .topics import topic_findings
 
 TIMEOUT_SECONDS = 60.0
 
 
-async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_ledgers: bool = True) -> list[Finding]:
+async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: bool) -> list[Finding]:
     """Check the namespaces in the cluster's metadata store for topic problems, and lost or invisible records."""
     found: list[Finding] = []
     try:

@@ -27,7 +27,6 @@ from ...streams.internal import (
     read_stored,
 )
 
-MAX_LAG = 100_000
 LAG_TIMEOUT_SECONDS = 20.0
 
 ASSIGNMENT_SECONDS = 2.0

@@ -8,12 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from ... import compiled
-from ...administration.diagnosis.streams import stream_findings
-from ...administration.diagnosis.topics import MAX_LAG
-from ...doctor.checks import run_checks
-from ...doctor.findings import Finding, Severity
-from ...doctor.inspection import inspect_cluster
-from ...doctor.snapshot import Snapshot, Thresholds
+from ...administration.diagnosis.operations import DEFAULTS, Diagnosis
 from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime
 from ..options import JsonOption, duration_option, grouped
@@ -26,7 +21,7 @@ from ..output import (
     one_line,
     print_json,
     print_line,
-    progress_bar,
+    showing_progress,
     text_of,
 )
 from ..session import Access, open_session
@@ -34,8 +29,6 @@ from ..settings import ClusterOptions
 
 EXIT_UNREACHABLE = EXIT_USAGE
 """The exit code if the cluster cannot be inspected."""
-
-MARKS = {Severity.DANGER: "danger", Severity.WARNING: "warning", Severity.NOTE: "note"}
 
 DiskFullOption = Annotated[
     float,
@@ -71,9 +64,9 @@ LagOption = Annotated[
 @grouped
 def doctor(
     cluster: ClusterOptions,
-    disk_full: DiskFullOption = Thresholds().disk_full,
-    slow: SlowOption = Thresholds().slow_seconds,
-    lag: LagOption = MAX_LAG,
+    disk_full: DiskFullOption = DEFAULTS.disk_full,
+    slow: SlowOption = DEFAULTS.slow_seconds,
+    lag: LagOption = DEFAULTS.lag,
     as_json: JsonOption = False,
 ) -> None:
     """Diagnose a cluster and suggest remedies. Read-only.
@@ -81,48 +74,37 @@ def doctor(
     Checks the metadata store, every bookie, the metadata of every ledger, and topics and consumer groups. Exits with 0
     if no action is needed, 1 if action is needed, and 2 if the cluster could not be inspected.
     """
-    of_streams: list[Finding] = []
 
-    async def main(runtime: Runtime) -> Snapshot:
+    async def diagnose(runtime: Runtime, access: Access) -> Diagnosis:
+        async with open_session(runtime, cluster, access) as session:
+            with showing_progress() as progress:
+                return await session.admin.diagnose(disk_full=disk_full, slow_seconds=slow, lag=lag, progress=progress)
+
+    async def main(runtime: Runtime) -> Diagnosis:
         try:
-            async with open_session(runtime, cluster, Access.ADMIN) as session:
-                client = session.client
-                with progress_bar() as progress:
-                    bar = progress.add_task("ledgers", total=None)
-                    seen = await inspect_cluster(client, lambda count: progress.update(bar, completed=count))
-                    of_streams.extend(await stream_findings(client, lag, open_ledgers=seen.ledgers.open.count > 0))
-                    return seen
+            return await diagnose(runtime, Access.ADMIN)
         except (BookKeeperError, OSError) as error:
-            if _lacks_cluster(error) and await _is_empty(cluster, runtime):
-                return Snapshot(initialised=False)
+            if _lacks_cluster(error):  # a client cannot connect to an empty store
+                with suppress(BookKeeperError, OSError):
+                    return await diagnose(runtime, Access.STORE)
             fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNREACHABLE)
 
-    snapshot = execute(main)
-    snapshot.thresholds = Thresholds(disk_full, slow)
-    findings = sorted([*run_checks(snapshot), *of_streams], key=lambda finding: -finding.severity)
+    diagnosis = execute(main)
     if as_json:
-        print_json(_as_json(snapshot, findings))
+        print_json(_as_json(diagnosis))
     else:
-        _show(snapshot, findings)
-    if any(finding.severity > Severity.NOTE for finding in findings):
-        raise typer.Exit(EXIT_ERROR if snapshot.initialised else EXIT_UNREACHABLE)
+        _show(diagnosis)
+    if not diagnosis.healthy:
+        raise typer.Exit(EXIT_ERROR if diagnosis.initialised else EXIT_UNREACHABLE)
 
 
 def _lacks_cluster(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, NotInitialized) or _lacks_cluster(error.__context__))
 
 
-async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
-    """Return whether the metadata store exists, and holds no cluster."""
-    with suppress(BookKeeperError, OSError):
-        async with open_session(runtime, cluster, Access.STORE) as session:
-            return not await session.driver.admin.exists()
-    return False
-
-
-def _show(snapshot: Snapshot, findings: list[Finding]) -> None:
-    for finding in findings:
-        print_line(f"{MARKS[finding.severity]}: {one_line(finding.what)}")
+def _show(diagnosis: Diagnosis) -> None:
+    for finding in diagnosis.findings:
+        print_line(f"{finding.severity.name.lower()}: {one_line(finding.what)}")
         if finding.advice:
             print_line(f"  {one_line(finding.advice)}")
     print_line(f"this installation runs {compiled.describe()}")
@@ -131,29 +113,25 @@ def _show(snapshot: Snapshot, findings: list[Finding]) -> None:
             "For full speed, reinstall, or run `make compile` in a clone. Both need a C compiler and Python's headers."
         )
         print_line(f"  {advice}")
-    if snapshot.initialised:
-        summary = (
-            f"{counted(len(snapshot.writable), 'writable bookie')}, {len(snapshot.read_only)} read-only, "
-            f"{len(snapshot.down)} gone; {counted(snapshot.ledgers.count, 'ledger')}, "
-            f"{snapshot.ledgers.open.count} open"
+    if diagnosis.initialised:
+        print_line(
+            f"{counted(len(diagnosis.writable_bookies), 'writable bookie')}, "
+            f"{len(diagnosis.read_only_bookies)} read-only, {len(diagnosis.down_bookies)} gone; "
+            f"{counted(diagnosis.ledgers, 'ledger')}, {diagnosis.open_ledgers} open"
+            + ("; nothing needs to be done" if diagnosis.healthy else "")
         )
-        sound = all(finding.severity is Severity.NOTE for finding in findings)
-        print_line(summary + ("; nothing needs to be done" if sound else ""))
 
 
-def _as_json(snapshot: Snapshot, findings: list[Finding]) -> dict[str, Any]:
+def _as_json(diagnosis: Diagnosis) -> dict[str, Any]:
     return {
-        "findings": [
-            {"name": each.name, "severity": MARKS[each.severity], "what": each.what, "advice": each.advice}
-            for each in findings
-        ],
+        "findings": [finding.as_json() for finding in diagnosis.findings],
         "bookies": {
-            "writable": sorted(snapshot.writable),
-            "read_only": sorted(snapshot.read_only),
-            "gone": sorted(snapshot.down),
+            "writable": diagnosis.writable_bookies,
+            "read_only": diagnosis.read_only_bookies,
+            "gone": diagnosis.down_bookies,
         },
-        "ledgers": {"count": snapshot.ledgers.count, "open": snapshot.ledgers.open.count},
-        "marked": snapshot.marked.count,
-        "auditor": snapshot.auditor,
+        "ledgers": {"count": diagnosis.ledgers, "open": diagnosis.open_ledgers},
+        "marked": diagnosis.marked_ledgers,
+        "auditor": diagnosis.auditor,
         "build": compiled.describe(),
     }

@@ -167,7 +167,7 @@ class Restorer:
         lines, runtime = list(read_lines(backup)), cluster.client_runtime(OPERATOR)
 
         def watch(_topic: Topic, key: str, record: Record | None) -> None:
-            if key == INSTANCE_ID and record is not None and record.data.decode() == contents.header.instance_id:
+            if key == INSTANCE_ID and record is not None and record.data.decode() == contents.instance_id:
                 store.transact(partial(self._correct, lines, cookies, ledgers))
                 self._update_checkers(lines)
                 store.on_change = checkers

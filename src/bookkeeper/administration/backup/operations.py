@@ -1,0 +1,160 @@
+"""The methods of `Admin` that back up and restore the metadata store. docs/backup.md has the procedures."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from ...client.arguments import wrong_type
+from ...errors import NotInitialized, ServiceUnavailable, StalePlanError, UnsafeOperationError
+from ...metadata.formats.backup import Header
+from ...metadata.identity import RESTORING
+from ...metadata.restores import RestoreRecords
+from ...metadata.uri import parse_service_uri
+from ..context import Operations, operation
+from ..progress import ProgressCallback, ignore
+from .export import write_backup
+from .files import BackupInfo, FilePath, as_path, check_destination, open_verified, replace_backup
+from .namespaces import belongs_to, find_namespaces
+from .restore import check_target, restore
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """A verified backup file, and the state of the metadata store that it can be loaded into."""
+
+    path: Path
+    backup: BackupInfo
+    uri: str
+    replaced_instance_id: str | None
+    """The store's instance id, if it has one. After an interrupted restore this is a placeholder."""
+    kept_namespaces: tuple[str, ...]
+    """The backup's namespaces that the store already has. They stay as they are, and may lack streams of the backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreResult:
+    """The outcome of a completed restore."""
+
+    kept_namespaces: tuple[str, ...]
+    """The namespaces that were not loaded, because the store or an interrupted restore had them already."""
+    warning: str | None
+    """A risk that ledger ids are issued twice, if the store has one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeGcPlan:
+    """The consequences of ending the suspension of garbage collection that follows a restore."""
+
+    instance_id: str
+    suspended_ms: int
+    """The start of the suspension, in epoch milliseconds."""
+    risks: tuple[str, ...]
+    """Descriptions of the ledgers that bookies would delete, and of the bookies that have not reported."""
+    warning: str | None
+    """A risk that ledger ids are issued twice, if the store has one."""
+
+
+class Backups(Operations):
+    """Backup and restore. These operations contact no bookie, so they work with `metadata_only`."""
+
+    @operation
+    async def backup(
+        self, path: FilePath, *, namespaces: Sequence[str] | None = None, progress: ProgressCallback = ignore
+    ) -> BackupInfo:
+        """Write the cluster's metadata to a file. The cluster may be running.
+
+        `namespaces` are the paths of the stream namespaces to include; by default the whole store is searched for them.
+        An earlier backup of this cluster at `path` is replaced atomically, and survives a failure or cancellation.
+
+        Raises `BackupError` if `path` holds anything else or a namespace is missing, and `OSError` if writing fails.
+        """
+        runtime, destination, skipped = self._context.runtime, as_path(path).resolve(), []
+        if not isinstance(namespaces, list | tuple | None) or not all(isinstance(n, str) for n in namespaces or ()):
+            wrong_type("namespaces", "a list of paths", namespaces)
+        instance_id = await self._instance_id()
+        header = Header(instance_id=instance_id, time_ms=runtime.wall_ms(), layout=await self._driver.layout.read())
+        check_destination(destination, instance_id)
+        if namespaces is None:
+            tree, uri = self._driver.tree, self._context.uri
+            try:
+                namespaces = await find_namespaces(tree)
+            except ServiceUnavailable as error:
+                raise ServiceUnavailable(
+                    f"cannot search for stream namespaces: {error}; list them with --namespace, or pass --no-streams"
+                ) from None
+            skipped = [each for each in namespaces if not await belongs_to(tree, each, uri, instance_id)]
+        write = partial(write_backup, self._driver, header, sorted(set(namespaces) - set(skipped)), progress=progress)
+        return replace(await replace_backup(runtime, destination, write), skipped_namespaces=tuple(skipped))
+
+    @operation
+    async def plan_restore(self, path: FilePath) -> RestorePlan:
+        """Verify a backup file, and check that this metadata store can take it. Changes nothing.
+
+        Connect with `metadata_only=True`, because a client cannot connect to an empty store. Raises `BackupError` if
+        the file is missing or damaged, or if the store holds ledgers, bookies or another incomplete restore.
+        """
+        uri = self._context.uri
+        parse_service_uri(uri)  # namespaces record it, and a client that was given a driver has none
+        async with open_verified(self._context.runtime, path) as (_, backup):
+            return RestorePlan(as_path(path).absolute(), backup, uri, *await check_target(self._driver, uri, backup))
+
+    @operation
+    async def restore(self, plan: RestorePlan, *, progress: ProgressCallback = ignore) -> RestoreResult:
+        """Load the backup of a plan from `plan_restore`, and suspend garbage collection.
+
+        After a failure or cancellation, clients and bookies refuse the store until this is run again. Raises
+        `StalePlanError` if the file or the store has changed, and `BackupError` as `plan_restore` does.
+        """
+        if not isinstance(plan, RestorePlan):
+            wrong_type("the plan", "a RestorePlan from plan_restore", plan)
+        runtime, uri = self._context.runtime, self._context.uri
+        async with open_verified(runtime, plan.path) as (file, backup):
+            if backup != plan.backup or uri != plan.uri:
+                raise StalePlanError(f"the plan is for other contents of {plan.path}, or another store; plan again")
+            found, kept = await check_target(self._driver, uri, backup)
+            if found != RESTORING + backup.sha256 and (found, kept) != (
+                plan.replaced_instance_id,
+                plan.kept_namespaces,
+            ):
+                raise StalePlanError(f"{uri} has changed since the restore was planned; plan again")
+            kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress))
+        return RestoreResult(kept, self._driver.restores.id_warning)
+
+    @operation
+    async def plan_resume_gc(self) -> ResumeGcPlan | None:
+        """Report what bookies would delete if garbage collection resumed. Return None if it is not suspended."""
+        return (found := await self._suspension()) and found[0]
+
+    @operation
+    async def resume_gc(self, plan: ResumeGcPlan, *, force: bool = False) -> None:
+        """Let bookies delete ledgers again after a restore. Does nothing if they already may.
+
+        Raises `UnsafeOperationError` if the plan has risks and `force` is not set, and `StalePlanError` if there is a
+        risk or a later restore that the plan does not cover.
+        """
+        if not isinstance(plan, ResumeGcPlan):
+            wrong_type("the plan", "a ResumeGcPlan from plan_resume_gc", plan)
+        if (found := await self._suspension()) is None:
+            return
+        now, version = found
+        if replace(now, risks=plan.risks) != plan or not set(now.risks) <= set(plan.risks):
+            raise StalePlanError(f"the data at risk in {self._context.uri} has changed meanwhile; review it again")
+        if now.risks and not force:
+            raise UnsafeOperationError(f"{'; '.join(now.risks)}: save this data, then pass force=True")
+        await RestoreRecords(self._driver, plan.instance_id).resume_gc(version)
+
+    async def _suspension(self) -> tuple[ResumeGcPlan, int] | None:
+        """Return the current plan for resuming garbage collection, and the version of the record that suspends it."""
+        instance_id = await self._instance_id()
+        if (status := await RestoreRecords(self._driver, instance_id).status()) is None:
+            return None
+        plan = ResumeGcPlan(instance_id, status.hold.value.time_ms, tuple(status.risks()), status.id_warning)
+        return plan, status.hold.version
+
+    async def _instance_id(self) -> str:
+        if not await self._driver.admin.exists():
+            raise NotInitialized(f"there is no cluster at {self._context.uri}; check the address")
+        return await self._driver.admin.instance_id() or ""
