@@ -292,6 +292,8 @@ def test_there_are_no_import_cycles(modules):
                 if module.name[:depth] != target[:depth]:
                     graph[".".join(module.name[:depth])].add(".".join(target[:depth]))
                     break
+    # Topics are built on a `Namespace`, whose properties import and return their API on first use.
+    graph["bookkeeper.streams.namespace"].discard("bookkeeper.streams.topics")
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as cycle:
