@@ -7,8 +7,9 @@ import pytest
 from bookkeeper.bookie.storage.gc import store_guard
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.api import ANY
+from bookkeeper.metadata.bookie_records import cluster_directory
 from bookkeeper.metadata.records.store import Topic
-from bookkeeper.metadata.restores import Hold, RestoreRecords, cluster_directory
+from bookkeeper.metadata.restores import Hold, RestoreRecords
 
 from .healing import closed_ledgers
 from .scenario import BOOKIES, play
@@ -149,6 +150,6 @@ def test_an_unreadable_record_is_replaced(name):
         await s.start("b1")
         await asyncio.sleep(15)
         assert await s.on("o", records.status()) is None
-        assert (await s.on("o", records.witness("b1:3181"))).value.sequence > 0
+        assert (await s.on("o", records.bookies.witness("b1:3181"))).value.sequence > 0
 
     play(scenario, bookies=1, settings=SETTINGS)

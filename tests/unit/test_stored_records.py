@@ -9,18 +9,17 @@ import pytest
 
 from bookkeeper.bookie.node import disk_report, health, labels
 from bookkeeper.bookie.node.directories import Directories
-from bookkeeper.bookie.node.freed_ids import free_id
 from bookkeeper.bookie.node.generations import Generations
 from bookkeeper.bookie.repair.former_disks import record_replacement
-from bookkeeper.bookie.repair.status import announce_refill
 from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
 from bookkeeper.broker.cluster import ProducerIds
-from bookkeeper.metadata import lost_entries, orphan_counts, rebalance_status, stops
+from bookkeeper.metadata import lost_entries, orphan_counts, rebalance_status
+from bookkeeper.metadata.bookie_records import BookieRecords, DiskReport, Witness, cluster_directory
 from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
-from bookkeeper.metadata.restores import Hold, RestoreRecords, Witness, cluster_directory
+from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
@@ -64,11 +63,11 @@ async def stored(driver, name):
 
 
 async def test_clean_stop_and_refill(driver):
-    await announce_refill(driver, B)
-    await stops.announce_stop(driver, B, 5)
+    await BookieRecords(driver).announce_refill(B)
+    await BookieRecords(driver).announce_stop(B, 5)
     assert await stored(driver, "refill-b:1") == b""
     assert await stored(driver, "stopped-b:1") == b'{"v": 1, "time_ms": 5}'
-    assert await stops.stop_time(driver, B) == 5
+    assert await BookieRecords(driver).stop_time(B) == 5
 
 
 async def test_generation(driver, files):
@@ -78,7 +77,7 @@ async def test_generation(driver, files):
     assert await stored(driver, "generation-b:1") == b'{"v": 1, "generation": 1, "latest": 1, "paths": ["d"]}'
     await counter.rolled_back()
     assert counter.ran_last
-    await free_id(driver, B)
+    await BookieRecords(driver).free_id(B)
     assert await stored(driver, "generation-b:1") == b'{"v": 1, "generation": 0, "latest": 1, "paths": []}'
 
     of_release_0_2_0 = b'{"v": 1, "generation": 7, "paths": ["d"]}'
@@ -88,17 +87,17 @@ async def test_generation(driver, files):
 
 
 async def test_disk_reports(driver, files, monkeypatch):
-    await disk_report.publish_waiting(driver, B, {"d": "why"}, 5)
+    await BookieRecords(driver).publish_waiting(B, {"d": "why"}, 5)
     assert await stored(driver, "disks-b:1") == b'{"v": 1, "time_ms": 5, "disks": [], "waiting": {"d": "why"}}'
-    assert await disk_report.read_waiting(driver, [B], 5) == {B: {"d": "why"}}
+    assert await BookieRecords(driver).waiting([B], 5) == {B: {"d": "why"}}
 
-    report, runtime = disk_report.DiskReport(9, 1, True, ["ledger"], ["d"]), RealRuntime()
+    report, runtime = DiskReport(9, 1, True, ["ledger"], ["d"]), RealRuntime()
     monkeypatch.setattr(disk_report, "_filling_disks", lambda _: [report])
     monkeypatch.setattr(runtime, "wall_ms", lambda: 6)
     monitor = SimpleNamespace(add_listener=lambda listener: listener(None))
     task = asyncio.create_task(disk_report.publish_reports(runtime, driver, B, monitor))
     async with asyncio.timeout(30):
-        while not await disk_report.read_reports(driver, [B], 6):
+        while not await BookieRecords(driver).disks([B], 6):
             await asyncio.sleep(0.01)
     task.cancel()
     await asyncio.wait([task])
@@ -106,8 +105,8 @@ async def test_disk_reports(driver, files, monkeypatch):
         b'{"v": 1, "time_ms": 6, "disks": [{"total": 9, "free": 1, "full": true, "kinds": ["ledger"], "paths": ["d"], '
         b'"contents": {"other files": 8}}]}'
     )
-    assert await disk_report.read_reports(driver, [B], 6) == {B: [report]}
-    assert await disk_report.read_waiting(driver, [B], 6) == {}
+    assert await BookieRecords(driver).disks([B], 6) == {B: [report]}
+    assert await BookieRecords(driver).waiting([B], 6) == {}
 
 
 async def test_health(driver):
@@ -126,7 +125,7 @@ async def test_health(driver):
 async def test_hold_and_witness(driver):
     records = RestoreRecords(driver, await driver.admin.instance_id())
     await records.suspend_gc(hold := Hold("why", 5, [7]))
-    await records.write_witness(B, witness := Witness(1, 5, 2, [3], 4, [6], [6]), None)
+    await records.bookies.write_witness(B, witness := Witness(1, 5, 2, [3], 4, [6], [6]), None)
     assert await stored(driver, "hold") == b'{"v": 1, "reason": "why", "time_ms": 5, "suspect_from": [7]}'
     assert await stored(driver, "bookie-b:1") == (
         b'{"v": 1, "sequence": 1, "hold_ms": 5, "orphan_count": 2, "orphans": [3], "unlisted_count": 4, '

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from ..config import ServerConfiguration
 from ..metadata.api import MetadataDriver
-from ..metadata.stops import stop_time, withdraw_stop
+from ..metadata.bookie_records import BookieRecords
 from ..runtime import Runtime
 from ..types import BookieId
 
@@ -49,7 +49,7 @@ class Restarts:
         return max(0.0, self._stops[bookie][1] - now()) if bookie in self._stops else 0.0
 
     async def _read(self, bookie: BookieId) -> None:
-        time_ms = await stop_time(self._driver, bookie)
+        time_ms = await BookieRecords(self._driver).stop_time(bookie)
         now = self._read_at[bookie] = self._runtime.now()
         if time_ms is None:
             self._stops.pop(bookie, None)
@@ -60,5 +60,5 @@ class Restarts:
     async def end(self, bookies: Collection[BookieId]) -> None:
         """End the grace periods of these bookies, for all processes."""
         for bookie in sorted(bookies):
-            await withdraw_stop(self._driver, bookie)
+            await BookieRecords(self._driver).withdraw_stop(bookie)
             self._stops.pop(bookie, None)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 
-from ..bookie.repair.status import is_in_first_refill_round
 from ..client.context import ClientContext
 from ..errors import CorruptMetadata, MetadataError, NoSuchBookie
 from ..metadata.api import MetadataDriver, Mode
+from ..metadata.bookie_records import BookieRecords
 from ..types import BookieId
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class Standing:
         """Whether the bookie was emptied, and still needs its free space for its own data. Raises `MetadataError`."""
         await self._look()
         if bookie not in self._refilling:
-            self._refilling[bookie] = await is_in_first_refill_round(self._driver, bookie)
+            self._refilling[bookie] = await BookieRecords(self._driver).is_in_first_refill_round(bookie)
         return self._refilling[bookie]
 
     def invalidate(self) -> None:

@@ -29,6 +29,7 @@ from ..config import ServerConfiguration
 from ..errors import ConfigurationError, NoWritableLedgerDirError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.session_record import SessionRecord
 from ..metadata.uri import configured_service_uri
 from ..protocol.identity import BookieIdentity
@@ -67,7 +68,6 @@ from .repair.protection import protect
 from .repair.refill import run_refill
 from .repair.repairer import RepairContext, Repairer
 from .repair.scrubber import Scrubber, scrubbing_enabled
-from .repair.status import announce_refill
 from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
 from .repair.unnoticed import UnnoticedGaps
@@ -501,7 +501,7 @@ class Bookie:
         if self._stamp is not None:
             await self._stamp.write()
         if await parts.storage.needs_integrity_check():
-            await announce_refill(parts.driver, parts.identity.bookie_id, first_round=True)
+            await BookieRecords(parts.driver).announce_refill(parts.identity.bookie_id, first_round=True)
 
     def _start_refill(self, parts: Parts) -> None:
         """Start fetching lost and missed entries in the background."""

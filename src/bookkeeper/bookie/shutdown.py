@@ -20,7 +20,7 @@ from collections.abc import Awaitable
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, MetadataError
 from ..metadata.api import MetadataDriver
-from ..metadata.stops import announce_stop
+from ..metadata.bookie_records import BookieRecords
 from ..runtime import Runtime, ServiceListener
 from .life import Life
 from .node import dirty
@@ -138,7 +138,7 @@ async def _unregister(parts: Parts, clean_stop_ms: int | None = None) -> None:
         async with asyncio.timeout(UNREGISTER_SECONDS):
             if clean_stop_ms is not None and parts.state.registered:
                 with contextlib.suppress(MetadataError):  # repair then starts as after a crash
-                    await announce_stop(parts.driver, parts.identity.bookie_id, clean_stop_ms)
+                    await BookieRecords(parts.driver).announce_stop(parts.identity.bookie_id, clean_stop_ms)
             await parts.state.unregister()
     except TimeoutError:
         log.warning("the metadata store does not respond; the registration will expire with the session")

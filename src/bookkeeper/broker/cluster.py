@@ -10,16 +10,17 @@ This cached metadata only routes requests. Safety rests on the lock and the fenc
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from itertools import chain, count
+from typing import NamedTuple
 
 from .. import Namespace
 from ..errors import BookKeeperError, ConfigurationError, MetadataError, RecordChanged, StreamMetadataError
 from ..metadata.id_blocks import LAST_INITIAL_BLOCK
 from ..metadata.tree import Member
+from ..record_format import RecordFormat
 from ..runtime import TaskScope, guarded
 from ..runtime.tasks import first_completed
 from ..runtime.waiting.backoff import Backoff, Pauses
@@ -318,6 +319,15 @@ class Cluster:
                 log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)
 
 
+class _Counter(NamedTuple):
+    next: int
+    token: str
+    """Distinguishes this write from an equal one by another broker if the response is lost."""
+
+
+_COUNTER = RecordFormat(_Counter, "producer id counter", error=StreamMetadataError)
+
+
 class ProducerIds:
     """Issues Kafka producer ids from blocks that it reserves in the metadata store.
 
@@ -344,10 +354,9 @@ class ProducerIds:
                 await self._tree.make(self._path)
                 counter, version = await self._read()
                 first = max(counter, self._next, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
-                # The token tells this write from an equal one by another broker if the response is lost.
-                record = {"v": 1, "next": first + PRODUCER_ID_BLOCK, "token": self._runtime.uuid()}
+                data = _COUNTER.encode(_Counter(first + PRODUCER_ID_BLOCK, self._runtime.uuid()))
                 with suppress(RecordChanged):
-                    await self._tree.write(self._path, json.dumps(record).encode(), version)
+                    await self._tree.write(self._path, data, version)
                     self._next, self._block_end = max(self._next, first), first + PRODUCER_ID_BLOCK
                     self._block_expiry = self._runtime.now() + PRODUCER_ID_BLOCK_SECONDS
         raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
@@ -362,7 +371,4 @@ class ProducerIds:
         node = await self._tree.get(self._path, fresh=True)
         if node is None:
             return 0, 0
-        try:
-            return int(json.loads(node.data)["next"]) if node.data else 0, node.version
-        except (ValueError, KeyError, TypeError) as error:
-            raise StreamMetadataError(f"cannot read the producer id counter at {self._path}: {error!r}") from None
+        return _COUNTER.decode(node.data, self._path).next if node.data else 0, node.version

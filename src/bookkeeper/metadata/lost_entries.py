@@ -7,27 +7,34 @@ backed up and deleted with it, and other implementations preserve them. The valu
 
 from __future__ import annotations
 
-import json
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from ..errors import ProtocolError, RecordTooLarge
 from ..protocol.availability import Availability, decode_availability, encode_availability
+from ..record_format import RecordFormat
 from .ledger_metadata import LOST_ENTRIES, LedgerMetadata
 
-FORMAT = 1
 MAX_BYTES = 256 << 10
+
+
+class _Lost(NamedTuple):
+    ledger: int
+    entries: str
+
+
+_FORMAT = RecordFormat(_Lost, "lost entries")
 
 
 def lost_entries(metadata: LedgerMetadata) -> Availability | None:
     """Return the ids that were given up, or None if there are none."""
-    if metadata.closed and (value := metadata.custom_metadata.get(LOST_ENTRIES)):
-        with suppress(ValueError, KeyError, TypeError, ProtocolError):
-            values = json.loads(value)
-            if (values["v"], values["ledger"]) == (FORMAT, metadata.ledger_id):
-                return decode_availability(b64decode(values["entries"]))
+    value = metadata.custom_metadata.get(LOST_ENTRIES) if metadata.closed else None
+    if value and (lost := _FORMAT.decode_or_none(value)) and lost.ledger == metadata.ledger_id:
+        with suppress(ValueError, ProtocolError):
+            return decode_availability(b64decode(lost.entries))
     return None
 
 
@@ -40,8 +47,7 @@ def with_lost_entries(metadata: LedgerMetadata, entry_ids: Iterable[int]) -> Led
                 f"the metadata of ledger {metadata.ledger_id} cannot list its lost entries: save the others with "
                 "`bookkeeper shell readledger`, and delete it"
             )
-        values = {"v": FORMAT, "ledger": metadata.ledger_id, "entries": b64encode(encoded).decode()}
-        custom[LOST_ENTRIES] = json.dumps(values).encode()
+        custom[LOST_ENTRIES] = _FORMAT.encode(_Lost(metadata.ledger_id, b64encode(encoded).decode()))
     return replace(metadata, custom_metadata=custom)
 
 

@@ -7,16 +7,13 @@ The records are advisory, and not part of a backup.
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
+from ..record_format import RecordFormat
 from .api import MetadataDriver
-from .restores import cluster_directory
+from .bookie_records import cluster_directory
 from .tree import RecordTree
-
-FORMAT = 1
 
 
 class OrphanCounts(NamedTuple):
@@ -24,10 +21,13 @@ class OrphanCounts(NamedTuple):
     kept: int
 
 
+_FORMAT = RecordFormat(OrphanCounts, "orphan counts")
+
+
 async def publish_counts(tree: RecordTree, cluster: str, namespace: str, counts: OrphanCounts) -> None:
     """`cluster`: the cluster directory. Writes only if the counts have changed. Raises `MetadataError`."""
     path = f"{cluster}/orphans/{quote(namespace, safe='')}"
-    node, data = await tree.get(path), json.dumps({"v": FORMAT, **counts._asdict()}).encode()
+    node, data = await tree.get(path), _FORMAT.encode(counts)
     if not any(counts):
         if node is not None:
             await tree.delete(path)
@@ -42,7 +42,6 @@ async def read_counts(driver: MetadataDriver) -> dict[str, OrphanCounts]:
     listing = await driver.tree.children(directory)
     names, found = listing.names if listing else (), {}
     for name, node in zip(names, await driver.tree.get_many([f"{directory}/{name}" for name in names]), strict=True):
-        with suppress(ValueError, KeyError, TypeError):
-            if node is not None and (values := json.loads(node.data))["v"] == FORMAT:
-                found[unquote(name)] = OrphanCounts(int(values["waiting"]), int(values["kept"]))
+        if counts := node and _FORMAT.decode_or_none(node.data):
+            found[unquote(name)] = counts
     return found

@@ -8,14 +8,11 @@ Both are advisory, and not part of a backup.
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field
 
+from ..record_format import RecordFormat
 from .api import MetadataDriver
-from .restores import cluster_directory
-
-FORMAT = 1
+from .bookie_records import cluster_directory
 
 
 @dataclass(slots=True)
@@ -35,7 +32,10 @@ class RebalanceStatus:
     """The bookies that it empties."""
 
     def encode(self) -> bytes:
-        return json.dumps({"v": FORMAT, **asdict(self)}).encode()
+        return _FORMAT.encode(self)
+
+
+_FORMAT = RecordFormat(RebalanceStatus, "rebalance status", optional=["drain"])
 
 
 async def status_path(driver: MetadataDriver) -> str:
@@ -48,10 +48,5 @@ async def read_status(driver: MetadataDriver) -> tuple[RebalanceStatus | None, b
     if (node := await driver.tree.get(path)) is None:
         return None, False
     listing = await driver.tree.children(path)
-    with suppress(ValueError, KeyError, TypeError):
-        values = json.loads(node.data)
-        if values["v"] == FORMAT:
-            values.setdefault("drain", [])
-            status = RebalanceStatus(**{each.name: values[each.name] for each in fields(RebalanceStatus)})
-            return status, bool(listing and listing.names)
-    return None, False
+    status = _FORMAT.decode_or_none(node.data)
+    return status, bool(status and listing and listing.names)

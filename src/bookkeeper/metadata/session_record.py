@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 
 from ..errors import MetadataError, NoSuchRecord
 from .api import MetadataDriver, SessionEvent
-from .restores import cluster_directory
+from .bookie_records import cluster_directory
 from .tree import Member
 
 log = logging.getLogger(__name__)

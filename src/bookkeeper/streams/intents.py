@@ -12,10 +12,8 @@ Another client may have taken the ledger id, so the intent and the ledger's meta
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
-from typing import Self
+from dataclasses import dataclass
 
 from ..client.writer import LedgerWriter
 from ..errors import (
@@ -29,10 +27,10 @@ from ..errors import (
     StreamMetadataError,
 )
 from ..metadata.tree import Create, Delete, Operation, RecordTree
+from ..record_format import RecordFormat, Style
 from .ledgers import MARK, LedgerCheck, StreamLedgers, is_unused
 from .names.paths import LogPaths
 
-FORMAT = 1
 INTENTS = ".intents"
 
 
@@ -48,22 +46,15 @@ class Intent:
     """Set by maintenance, which then keeps the ledger."""
 
     def encode(self) -> bytes:
-        return json.dumps({"v": FORMAT, **asdict(self)}, separators=(",", ":")).encode()
+        return _FORMAT.encode(self)
 
-    @classmethod
-    def decode(cls, data: bytes, path: str) -> Self:
+    @staticmethod
+    def decode(data: bytes, path: str) -> Intent:
         """Parse the record that names a ledger which no segment uses yet. Raises `StreamMetadataError`."""
-        try:
-            values = json.loads(data)
-            if values["v"] != FORMAT:
-                raise ValueError("unknown format version")
-            intent = cls(**{each.name: values[each.name] for each in fields(cls)})
-            texts, times = (intent.stream, intent.mark), (intent.time, intent.seen or 0)
-            if not all(isinstance(each, str) for each in texts) or not all(isinstance(each, int) for each in times):
-                raise ValueError("a field has the wrong type")
-        except (ValueError, KeyError, TypeError) as error:
-            raise StreamMetadataError(f"malformed intent record at {path}: {error}") from None
-        return intent
+        return _FORMAT.decode(data, path)
+
+
+_FORMAT = RecordFormat(Intent, "intent record", Style.COMPACT, StreamMetadataError)
 
 
 class RecordedLedgers:

@@ -5,16 +5,16 @@ Nothing is cached. Settings can be read for a stream that does not exist, which 
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..errors import IncorrectParameterError, StreamConflictError, StreamMetadataError, Unsupported
 from ..metadata.tree import Check, Operation, RecordTree
+from ..record_format import RecordFormat
 from .compaction_policy import CompactionPolicy, MergingPolicy
 from .errors import SchemaError
 from .formats.keyed import Codec
@@ -42,6 +42,16 @@ MERGING_LEVEL = 2
 """The feature level from which brokers can read merged segments (spec broker §6.1)."""
 
 SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
+
+
+class _Broker(NamedTuple):
+    """The fields of a broker's registration (`topics.members`) that say which formats it reads."""
+
+    id: int
+    level: int = 0
+
+
+_BROKER = RecordFormat(_Broker, "broker registration", error=StreamMetadataError, optional=["level"])
 
 
 class SettingsRecord:
@@ -102,11 +112,8 @@ class SettingsRecord:
         brokers = f"{self._namespace}/.kafka/brokers"
         listing = await self._tree.children(brokers, fresh=True)
         nodes = await self._tree.get_many([f"{brokers}/{name}" for name in (listing.names if listing else ())])
-        try:
-            registered = [json.loads(node.data) for node in nodes if node and node.data]
-            return sorted(each["id"] for each in registered if each.get("level", 0) < level)
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise StreamMetadataError(f"cannot read a broker registration in {brokers}: {error!r}") from None
+        registered = [_BROKER.decode(node.data, brokers) for node in nodes if node and node.data]
+        return sorted(each.id for each in registered if each.level < level)
 
     async def merging_enabled(self) -> bool:
         """Return whether the namespace's streams may merge segments."""

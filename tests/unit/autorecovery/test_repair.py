@@ -5,8 +5,8 @@ import pytest
 from bookkeeper.autorecovery.blockers import Blockers
 from bookkeeper.autorecovery.daemon import repair_with
 from bookkeeper.autorecovery.priority import MAX_RANKED, Ranking, decode_tiers
-from bookkeeper.bookie.repair.status import announce_refill
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.metadata.bookie_records import BookieRecords
 from bookkeeper.protocol.messages import AddRequest, BatchReadRequest, ReadRequest
 from tests.support.fake_bookie import CLOSE
 from tests.unit.client.support import make_ledger
@@ -54,7 +54,7 @@ async def test_a_refilling_bookie_takes_only_last_copies_until_its_first_round_e
     spares = [bookie for bookie in cluster.bookies if bookie not in ledger.bookies]
     for bookie in spares:
         bookie.space = (1 << 30, 1 << 29)
-        await announce_refill(cluster.driver, bookie.id, first_round=True)
+        await BookieRecords(cluster.driver).announce_refill(bookie.id, first_round=True)
     client = await cluster.connect()
     repair = repair_with(cluster.runtime, ServerConfiguration.from_mapping({}), cluster.driver, client)
     record = await client.get_ledger_metadata(ledger.id)
@@ -62,7 +62,7 @@ async def test_a_refilling_bookie_takes_only_last_copies_until_its_first_round_e
     mover = repair.mover(await cluster.driver.underreplication.acquire(ledger.id))
     if copies == 3:
         assert await repair.repair(mover, record, damages) == 0
-        await announce_refill(cluster.driver, spares[0].id)  # some of its ledgers are still incomplete
+        await BookieRecords(cluster.driver).announce_refill(spares[0].id)  # some of its ledgers are still incomplete
         repair.standing.invalidate()
     assert await repair.repair(mover, record, damages) == 1
 

@@ -9,9 +9,8 @@ as data loss (`repair`).
 A rollback to a snapshot taken since the last increment cannot be detected. Such a snapshot lacks at most the last
 `ADVANCE_SECONDS` before a crash, or what was written while the store was unreachable.
 
-The metadata record `<RestoreStore.directory>/<instance id>/generation-<bookie id>` is a JSON object with `"v": 1`,
-`"generation"`, `"latest"` and `"paths"`. It is not part of a backup, and a store that is behind the disks proves
-nothing.
+The metadata store's copy (`BookieRecords.generation`) is not part of a backup, and a store that is behind the disks
+proves nothing.
 
 A copy of a stopped bookie lacks nothing until the data changes. After a run without changes, `"generation"` therefore
 returns to its earlier value, and only `"latest"` advances. The labels advance too, so that the directories of
@@ -21,17 +20,16 @@ different runs are not mixed.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable
 
 from ...errors import MetadataError, RecordRefused, ServiceUnavailable
 from ...metadata.api import MetadataDriver
-from ...metadata.restores import cluster_directory
+from ...metadata.bookie_records import BookieRecords, Generation
 from ...runtime import Runtime
 from ...types import BookieId
 from .directories import Directories
-from .labels import FORMAT, read_labels, write_labels
+from .labels import read_labels, write_labels
 
 log = logging.getLogger(__name__)
 
@@ -49,12 +47,11 @@ class Generations:
         self, runtime: Runtime, driver: MetadataDriver, bookie_id: BookieId, directories: Directories, engine: str
     ) -> None:
         self._runtime = runtime
-        self._driver = driver
+        self._records = BookieRecords(driver)
         self._bookie_id = bookie_id
         self._directories = directories
         self._engine = engine
         self._thread = runtime.workers("labels")
-        self._directory = ""
         self._generation = 0  # the highest in any label or in the store
         self.settled = 0
         """The last generation that has reached all directories."""
@@ -63,17 +60,14 @@ class Generations:
         """Whether the stored generation is known to come from a release after 0.2.0."""
         self._failing = False
 
-    @property
-    def _path(self) -> str:
-        return f"{self._directory}/generation-{self._bookie_id}"
-
     async def rolled_back(self) -> list[str]:
         """Find the directories that were rolled back to a snapshot: their generation number is behind the last one
         written to all directories. Blocks. Raises `MetadataError`, `OSError`."""
-        self._directory = await cluster_directory(self._driver)
         labels = read_labels(self._runtime.files, self._directories)
-        required, latest, paths = await self._stored()
-        claims = [(required, paths), *((label.settled, label.paths) for label in labels.values() if label)]
+        found = await self._records.generation(self._bookie_id)
+        stored = found.value if found else Generation()
+        required, latest, self.ran_last = stored.generation, stored.highest, stored.latest is not None
+        claims = [(required, list(stored.paths)), *((label.settled, label.paths) for label in labels.values() if label)]
         self.settled, paths = max(claims)
         self._generation = max([self.settled, latest, *(label.generation for label in labels.values() if label)])
         if all(label and required <= label.generation <= latest for label in labels.values()):
@@ -83,18 +77,6 @@ class Generations:
             for root, label in labels.items()
             if (label.generation < self.settled if label else self.settled > 0 and root in paths)
         ]
-
-    async def _stored(self) -> tuple[int, int, list[str]]:
-        node = await self._driver.tree.get(self._path, fresh=True)
-        if node is None:
-            return 0, 0, []
-        try:
-            values = json.loads(node.data)
-            required, self.ran_last = int(values["generation"]), "latest" in values
-            return required, int(values.get("latest", required)), list(map(str, values["paths"]))
-        except (ValueError, KeyError, TypeError) as error:
-            log.warning("ignoring the damaged record %s: %r", self._path, error)
-            return 0, 0, []
 
     def outdate_copies(self) -> None:
         """Note that the data may differ from that of the last clean shutdown."""
@@ -116,23 +98,16 @@ class Generations:
         self.settled = generation
         for attempts_left in reversed(range(PUBLISH_ATTEMPTS)):
             try:
-                await self._publish((unchanged and self._unchanged_since) or generation, generation)
+                required = (unchanged and self._unchanged_since) or generation
+                await self._records.publish_generation(
+                    self._bookie_id, Generation(required, generation, self._directories.all)
+                )
                 break
             except (ServiceUnavailable, RecordRefused):  # an earlier write may still have been in flight
                 if not attempts_left:
                     raise
         self._failing = False
         return True
-
-    async def _publish(self, required: int, latest: int) -> None:
-        tree = self._driver.tree
-        values = {"v": FORMAT, "generation": required, "latest": latest, "paths": list(self._directories.all)}
-        data = json.dumps(values).encode()
-        if (node := await tree.get(self._path, fresh=True)) is not None:
-            await tree.write(self._path, data, node.version)
-        else:
-            await tree.make(self._directory)
-            await tree.create(self._path, data)
 
     async def run(self, state: Callable[[], object]) -> None:
         """Call `advance` every `ADVANCE_SECONDS`, skipping intervals in which the bookie's data did not change.

@@ -5,16 +5,14 @@ The report is a session record (`metadata.session_record`): a JSON object with `
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 
 from ...metadata.api import MetadataDriver
 from ...metadata.session_record import read_session_records
+from ...record_format import RecordFormat
 from ...types import BookieId
 
-FORMAT = 1
 LISTED_LEDGERS = 20
 
 
@@ -50,17 +48,13 @@ class Health:
         return sorted({*self.substitutes, *self.old_files})
 
     def encode(self) -> bytes:
-        return json.dumps({"v": FORMAT, **asdict(self)}).encode()
+        return _FORMAT.encode(self)
+
+
+_FORMAT = RecordFormat(Health, "health report", optional=[each.name for each in fields(Health)])
 
 
 async def read_health(driver: MetadataDriver, bookies: Collection[BookieId]) -> dict[BookieId, Health]:
     """Read the health reports of these bookies. Java bookies publish none. Raises `MetadataError`."""
-    found = {}
-    for bookie, data in (await read_session_records(driver, bookies)).items():
-        with suppress(ValueError, KeyError, TypeError):
-            values = json.loads(data)
-            if values["v"] == FORMAT:
-                found[BookieId(bookie)] = Health(
-                    **{each.name: values[each.name] for each in fields(Health) if each.name in values}
-                )
-    return found
+    records = await read_session_records(driver, bookies)
+    return {BookieId(bookie): health for bookie, data in records.items() if (health := _FORMAT.decode_or_none(data))}

@@ -7,18 +7,12 @@ JSON object with `"v": 1` and the fields of `Label`, and its CRC-32 in hex. Java
 
 from __future__ import annotations
 
-import json
-import logging
-import zlib
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
+from ...record_format import RecordFormat, Style
 from ...runtime import Files
 from ..file_names import LABEL_FILE, current
 from .directories import Directories
-
-log = logging.getLogger(__name__)
-
-FORMAT = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +31,8 @@ class Label:
     written."""
 
 
+_FORMAT = RecordFormat(Label, "label", Style.CHECKSUMMED, remedy="treating it as missing")
+
 Labels = dict[str, Label | None]
 """The label of each configured directory."""
 
@@ -52,17 +48,7 @@ def read_label(files: Files, root: str) -> Label | None:
 
 def label_in(files: Files, folder: str) -> Label | None:
     path = f"{folder}/{LABEL_FILE}"
-    if not files.exists(path):
-        return None
-    try:
-        body, checksum = files.read_bytes(path).splitlines()
-        values = json.loads(body)
-        if int(checksum, 16) != zlib.crc32(body) or values.pop("v") != FORMAT:
-            raise ValueError("wrong checksum or format version")
-        return Label(**values)
-    except ValueError as error:
-        log.warning("ignoring the damaged label %s: %s", path, error)
-        return None
+    return _FORMAT.decode_or_none(files.read_bytes(path), warn_about=path) if files.exists(path) else None
 
 
 def write_labels(files: Files, directories: Directories, engine: str, generation: int, settled: int) -> None:
@@ -70,9 +56,8 @@ def write_labels(files: Files, directories: Directories, engine: str, generation
     errors = []
     for root in directories.all:
         label = Label(directories.places(root), engine, generation, settled, list(directories.all))
-        body = json.dumps({"v": FORMAT, **asdict(label)}).encode()
         try:
-            files.write_atomically(f"{current(root)}/{LABEL_FILE}", b"%s\n%08x\n" % (body, zlib.crc32(body)))
+            files.write_atomically(f"{current(root)}/{LABEL_FILE}", _FORMAT.encode(label))
         except OSError as error:
             errors.append(error)
     if errors:

@@ -17,7 +17,6 @@ Salvage completes a closed ledger. An open one stays in limbo until it is recove
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
@@ -34,6 +33,7 @@ from ...errors import (
 )
 from ...metadata.api import MetadataDriver
 from ...metadata.formats.cookie import Cookie
+from ...record_format import RecordFormat
 from ...runtime import NO_SPACE, Files, Runtime, Workers
 from ...types import BookieId
 from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current
@@ -52,10 +52,17 @@ MAX_PAUSE_SECONDS = 30.0
 STEADY_SECONDS = 20.0
 
 
+class _Replaced(NamedTuple):
+    path: str
+    generation: int
+
+
+_REPLACED = RecordFormat(_Replaced, "replaced directory")
+
+
 def record_replacement(files: Files, substitute: str, former: str, generation: int) -> None:
     """Record that `substitute` and `former` together hold everything that was acknowledged. Blocks."""
-    data = json.dumps({"v": 1, "path": former, "generation": generation}).encode()
-    files.write_atomically(f"{current(substitute)}/{REPLACES_FILE}", data)
+    files.write_atomically(f"{current(substitute)}/{REPLACES_FILE}", _REPLACED.encode(_Replaced(former, generation)))
 
 
 def forget_replacements(files: Files, roots: Collection[str]) -> None:
@@ -226,8 +233,5 @@ class FormerDisk:
             return False
         if files.exists(marker := f"{folder}/{DIRTY_FILE}") and files.read_bytes(marker):
             return False
-        try:
-            record = json.loads(files.read_bytes(needed[0]))
-            return bool(record["v"] == 1 and record["path"] == self._root and label.generation >= record["generation"])
-        except (ValueError, KeyError, TypeError):
-            return False
+        replaced = _REPLACED.decode_or_none(files.read_bytes(needed[0]))
+        return replaced is not None and replaced.path == self._root and label.generation >= replaced.generation

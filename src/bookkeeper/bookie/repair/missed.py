@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, aclosing
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger
 from ...metadata.api import UnderreplicatedLedger
+from ...metadata.bookie_records import BookieRecords
 from ...metadata.restores import RestoreRecords
-from ...metadata.stops import withdraw_stop
 from ...runtime import Runtime, guarded
 from ...runtime.waiting.backoff import Backoff
 from ..parts import Parts
@@ -48,7 +48,7 @@ class MissedEntries:
     async def run(self) -> None:
         """Withdraw the record of the last clean stop, and then catch up until cancelled."""
         try:
-            await withdraw_stop(self._parts.driver, self._bookie_id)
+            await BookieRecords(self._parts.driver).withdraw_stop(self._bookie_id)
         except MetadataError as error:
             log.info("the record of the last stop is left to expire: %s", error)
         if self._open_peers is None or self._config.autoRecoveryDaemonEnabled:

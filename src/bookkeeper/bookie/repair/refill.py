@@ -31,6 +31,7 @@ from ...errors import (
     ReadError,
 )
 from ...metadata.api import LedgerStore, MetadataDriver
+from ...metadata.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import NO_SPACE, Runtime
 from ...types import BookieId
@@ -39,7 +40,6 @@ from . import assignment
 from .peers import OpenPeers, Peers
 from .protection import LISTING_SECONDS
 from .restore import COPIES, Restorer
-from .status import announce_refill, withdraw_refill
 
 log = logging.getLogger(__name__)
 
@@ -80,12 +80,17 @@ async def run_refill(
                     while not (may_write() and await refill.round()):
                         report(refill.unrestored)
                         if announced != refill.lacks_entries:
-                            await (announce_refill if refill.lacks_entries else withdraw_refill)(driver, bookie_id)
+                            records = BookieRecords(driver)
+                            await (records.announce_refill if refill.lacks_entries else records.withdraw_refill)(
+                                bookie_id
+                            )
                             announced = refill.lacks_entries
                         await asyncio.sleep(pause)
                         pause = min(2 * pause, MAX_ROUND_SECONDS)
             report([])
-            await withdraw_refill(driver, bookie_id)  # also if the previous run crashed just before this step
+            await BookieRecords(driver).withdraw_refill(
+                bookie_id
+            )  # also if the previous run crashed just before this step
             return
         except (MetadataError, BKError, ConfigurationError) as error:
             log.warning("cannot complete the check for lost entries, will retry: %s", error)

@@ -17,6 +17,7 @@ from contextlib import aclosing
 from ...config import ServerConfiguration
 from ...errors import MetadataError
 from ...metadata.api import MetadataDriver, Mode
+from ...metadata.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
 from ...quorum.distribution import quorum_coverage, schedule_of
@@ -24,11 +25,9 @@ from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import current
 from ..node.directories import Directories
-from ..node.disk_report import publish_waiting, read_waiting
 from ..storage.engines import DB
 from ..storage.entry_log.directories import list_logs
 from . import assignment
-from .status import refilling_bookies
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +69,9 @@ class SubstitutionCheck:
         return False
 
     async def _publish(self, failed: Collection[str], reason: str) -> None:
-        await publish_waiting(self._driver, self._bookie_id, dict.fromkeys(failed, reason), self._runtime.wall_ms())
+        await BookieRecords(self._driver).publish_waiting(
+            self._bookie_id, dict.fromkeys(failed, reason), self._runtime.wall_ms()
+        )
 
     async def _obstacle(self, config: ServerConfiguration, failed: Collection[str], host: str, engine: str) -> str:
         directories, own = Directories.of(config), self._bookie_id
@@ -100,8 +101,8 @@ class SubstitutionCheck:
         """The other bookies that run, and neither refill nor wait for a disk."""
         discovery = self._driver.discovery
         running = (await discovery.list(Mode.WRITABLE)).value | (await discovery.list(Mode.READ_ONLY)).value
-        waiting = await read_waiting(self._driver, running, self._runtime.wall_ms())
-        return running.difference([self._bookie_id], waiting, await refilling_bookies(self._driver))
+        waiting = await BookieRecords(self._driver).waiting(running, self._runtime.wall_ms())
+        return running.difference([self._bookie_id], waiting, await BookieRecords(self._driver).refilling())
 
     async def _lost_bytes(self, directories: Directories, failed: Collection[str], assigned: int, engine: str) -> int:
         """Estimate the bytes that a refill would copy. `assigned` is what the metadata records for the affected

@@ -9,7 +9,6 @@ the namespace's. This module interprets neither bindings nor settings.
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
@@ -27,13 +26,13 @@ from ...errors import (
 )
 from ...metadata.api import Version, Versioned
 from ...metadata.tree import Create, Delete, Operation, RecordTree, Write, parent_of
+from ...record_format import RecordFormat, Style
 from .naming import is_reserved
 
 CLUSTER = ".cluster"
 """Below a bound namespace: the instance id of its cluster."""
 
-FORMAT = 1
-"""The format version of settings, stored under `v`."""
+_FORMAT = RecordFormat(dict[str, Any], "settings", Style.SORTED, StreamMetadataError)
 
 
 class Bound(NamedTuple):
@@ -111,7 +110,7 @@ class NamespaceSettings:
         `StreamMetadataError`."""
         path = self._path(stream)
         node = await self._tree.get(path, fresh=True)
-        return None if node is None or not node.data else Versioned(_parse(node.data, path), node.version)
+        return None if node is None or not node.data else Versioned(_FORMAT.decode(node.data, path), node.version)
 
     async def effective(self, stream: str) -> dict[str, Any]:
         """Return a stream's settings merged over the namespace's."""
@@ -131,7 +130,7 @@ class NamespaceSettings:
         """Store the settings of the namespace or a stream, and return their new version. If an `expected` version is
         given, raise `StreamConflictError` unless it matches and the checks in `guard` pass."""
         path = self._path(stream)
-        data = json.dumps({"v": FORMAT, **settings}, sort_keys=True, separators=(",", ":")).encode()
+        data = _FORMAT.encode(dict(settings))
         while True:
             try:
                 if expected is not None:
@@ -151,7 +150,7 @@ class NamespaceSettings:
         node = await self._tree.get(path, fresh=True)
         if node is None:
             raise StreamConflictError(f"the settings at {path} were deleted concurrently")
-        return Versioned(_parse(node.data, path) if node.data else {}, node.version)
+        return Versioned(_FORMAT.decode(node.data, path) if node.data else {}, node.version)
 
     async def move(self, old: str, new: str) -> list[Operation]:
         """Return the operations that move a stream's settings along with a rename."""
@@ -175,18 +174,5 @@ class NamespaceSettings:
                 if node is None or not node.data:
                     yield {}
                     continue
-                try:
-                    settings = _parse(node.data, path)
-                except StreamMetadataError:
-                    continue
-                yield settings
-
-
-def _parse(data: bytes, path: str) -> dict[str, Any]:
-    try:
-        found = json.loads(data)
-    except ValueError as error:
-        raise StreamMetadataError(f"the settings at {path} are not valid JSON: {error}") from None
-    if not isinstance(found, dict) or found.pop("v", None) != FORMAT:
-        raise StreamMetadataError(f"the settings at {path} have an unknown format")
-    return found
+                if (settings := _FORMAT.decode_or_none(node.data)) is not None:
+                    yield settings

@@ -9,15 +9,15 @@ The marker is written in the transaction that commits the batch, so a retry can 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import StrEnum
 
-from ...errors import IncorrectParameterError, StreamMetadataError
-from ..errors import EpochConflictError
+from pydantic import SkipValidation
 
-FORMAT = 1
+from ...errors import IncorrectParameterError, StreamMetadataError
+from ...record_format import RecordFormat, Style
+from ..errors import EpochConflictError
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +53,8 @@ class Marker:
     """A name that is unique to the publishing attempt. The run of this name stores the parts of an intent."""
     staged: str | None = None
     """The run that the ledgers were staged in."""
-    fingerprint: str | None = None
-    query: str | None = None
+    fingerprint: SkipValidation[str | None] = None  # applications could store any JSON value in these two
+    query: SkipValidation[str | None] = None
     state: State = State.DONE
     streams: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     """The first and last segment published so far in each stream."""
@@ -64,6 +64,9 @@ class Marker:
     """The first part that is still to be published."""
     time: int = 0
     """The time of the publish, in milliseconds since 1970."""
+
+
+_FORMAT = RecordFormat(Marker, "sink marker", Style.SORTED, StreamMetadataError)
 
 
 class Decision(StrEnum):
@@ -109,20 +112,9 @@ def _differ(one: str | None, other: str | None) -> bool:
 
 def encode_marker(marker: Marker) -> bytes:
     """Encode as JSON the metadata record that describes a sink's most recent commit."""
-    values = {each.name: getattr(marker, each.name) for each in fields(marker)}
-    return json.dumps({"v": FORMAT, **values}, sort_keys=True, separators=(",", ":")).encode()
+    return _FORMAT.encode(marker)
 
 
 def decode_marker(data: bytes, path: str) -> Marker:
     """Parse the stored record of a sink's latest publish. Raises `StreamMetadataError`."""
-    try:
-        found = json.loads(data)
-        if found.pop("v") != FORMAT:
-            raise ValueError("unknown format version")
-        streams = {str(name): (int(first), int(last)) for name, (first, last) in found.pop("streams").items()}
-        marker = Marker(**{**found, "state": State(found["state"]), "streams": streams})
-        if not all(isinstance(value, int) for value in (marker.epoch, marker.parts, marker.next, marker.time)):
-            raise ValueError("expected an integer")
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StreamMetadataError(f"malformed sink marker at {path}: {error}") from None
-    return marker
+    return _FORMAT.decode(data, path)

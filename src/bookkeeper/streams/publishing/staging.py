@@ -15,17 +15,18 @@ publishes a ledger deletes its token. Remaining tokens belong to failed or repea
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from urllib.parse import quote
 
+from pydantic import SkipValidation
+
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
 from ...metadata.tree import Check, Create, RecordTree, Write, parent_of
 from ...metadata.versions import Version
+from ...record_format import RecordFormat, Style
 from ..errors import StagingLostError
 
-FORMAT = 1
 SINKS = ".sinks"
 STAGING = "staging"
 PART = "part-"
@@ -50,7 +51,7 @@ class Run:
     state: RunState
     time: int
     """The last heartbeat, in milliseconds since 1970."""
-    query: str | None
+    query: SkipValidation[str | None]
     version: Version
 
     @property
@@ -64,6 +65,9 @@ class Run:
     def becoming(self, state: RunState) -> Write:
         """Return a conditional metadata write that moves this staging run to `state`."""
         return Write(self.path, encode_run(replace(self, state=state)), self.version)
+
+
+_FORMAT = RecordFormat(Run, "run record", Style.SORTED, StreamMetadataError, transient=["path", "version"])
 
 
 def sink_path(namespace: str, sink: str) -> str:
@@ -85,8 +89,7 @@ def part_path(run: str, part: int) -> str:
 
 
 def encode_run(run: Run) -> bytes:
-    values = {"v": FORMAT, "state": run.state, "time": run.time, "query": run.query}
-    return json.dumps(values, sort_keys=True, separators=(",", ":")).encode()
+    return _FORMAT.encode(run)
 
 
 async def load_run(tree: RecordTree, path: str) -> Run:
@@ -94,16 +97,10 @@ async def load_run(tree: RecordTree, path: str) -> Run:
     node = await tree.get(path, fresh=True)
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
-    try:
-        found = json.loads(node.data)
-        if found["v"] != FORMAT:
-            raise ValueError("unknown format version")
-        run = Run(path, RunState(found["state"]), int(found["time"]), found["query"], node.version)
+    with _FORMAT.decoding(node.data, path, path=path, version=node.version) as run:
         if run.epoch < 0:
             raise ValueError("it has no epoch")
-    except (ValueError, KeyError, TypeError) as error:
-        raise StreamMetadataError(f"malformed run record at {path}: {error}") from None
-    return run
+        return run
 
 
 async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:

@@ -20,18 +20,17 @@ mark is deleted with its stream and never recreated (`names.logs`).
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamMetadataError, StreamNotFoundError
 from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
 from ...metadata.versions import Version
+from ...record_format import RecordFormat, Style
 from ..dlsn import DLSN, stored_text
-from ..errors import SegmentFormatError
 from ..names.paths import LogPaths, check_layout
 from .ages import Sightings
 
-FORMAT = 1
 NOWHERE = DLSN(0, 0, 0)
 
 
@@ -102,35 +101,32 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
     return None if node is None else _mark(path, node)
 
 
+class _Stored(NamedTuple):
+    before: str
+    superseded: int | None = None
+    discarded: str | None = None
+    deleted: str | None = None
+    deleted_tag: int | None = None
+    seen: Sightings | None = None
+
+
+_FORMAT = RecordFormat(_Stored, "truncation mark", Style.SORTED, StreamMetadataError, optional=_Stored._fields[1:])
+
+
 def _encode(mark: Mark) -> bytes:
-    found: dict[str, object] = {"v": FORMAT, "before": stored_text(mark.before)}
-    if mark.superseded:
-        found["superseded"] = mark.superseded
-    if mark.deleted.tag is not None:
-        found["deleted_tag"] = mark.deleted.tag
-    if mark.seen:
-        found["seen"] = mark.seen
-    for name, position in (("discarded", mark.discarded), ("deleted", mark.deleted)):
-        if position > NOWHERE:
-            found[name] = stored_text(position)
-    return json.dumps(found, sort_keys=True, separators=(",", ":")).encode()
+    discarded, deleted = (stored_text(each) if each > NOWHERE else None for each in (mark.discarded, mark.deleted))
+    before, superseded = stored_text(mark.before), mark.superseded or None
+    return _FORMAT.encode(_Stored(before, superseded, discarded, deleted, mark.deleted.tag, mark.seen or None))
 
 
-def _position(text: str) -> DLSN:
-    return DLSN.parse(text).tagged(None)
+def _position(text: str | None, tag: int | None = None) -> DLSN:
+    return (NOWHERE if text is None else DLSN.parse(text)).tagged(tag)
 
 
 def _mark(path: str, node: Node) -> Mark:
     if not node.data:
         return Mark(path, NOWHERE, node.version)
-    try:
-        found = json.loads(node.data)
-        if found["v"] != FORMAT:
-            raise ValueError("unknown format version")
-        discarded, deleted = (_position(found[name]) if name in found else NOWHERE for name in ("discarded", "deleted"))
-        deleted = deleted.tagged(int(found["deleted_tag"]) if "deleted_tag" in found else None)
-        seen = tuple((int(number), int(time)) for number, time in found.get("seen", ()))
-        superseded = int(found.get("superseded", 0))
-        return Mark(path, _position(found["before"]), node.version, superseded, discarded, deleted, seen)
-    except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
-        raise StreamMetadataError(f"malformed truncation mark at {path}: {error}") from None
+    with _FORMAT.decoding(node.data, path) as found:
+        before, discarded = _position(found.before), _position(found.discarded)
+        deleted = _position(found.deleted, found.deleted_tag)
+        return Mark(path, before, node.version, found.superseded or 0, discarded, deleted, found.seen or ())

@@ -12,10 +12,10 @@ overwrite, the stream's truncation point hides the earlier files. Java ignores n
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from typing import NamedTuple
 
 from ...errors import (
     NoSuchRecord,
@@ -26,7 +26,7 @@ from ...errors import (
     Unsupported,
 )
 from ...metadata.tree import Check, Create, Delete, RecordTree
-from ..errors import SegmentFormatError
+from ...record_format import RecordFormat, Style
 from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
 from ..names import windows
 from ..names.paths import LogPaths
@@ -34,7 +34,6 @@ from ..names.windows import MARGIN, Focus, Window, omits_newer
 from .choice import marks
 from .mark import read_mark
 
-FORMAT = 1
 DELETED_AT_ONCE = 100
 
 
@@ -240,35 +239,27 @@ def compacted_error(name: str) -> Unsupported:
     )
 
 
+class _Stored(NamedTuple):
+    """The fields of `Offloaded`, with the segment in its text format."""
+
+    segment: str
+    sequence_id: int
+    entries: int
+    bytes: int
+    rows: int
+    uri: str
+    file_bytes: int
+    sums: str
+
+
+_FORMAT = RecordFormat(_Stored, "offload record", Style.SORTED, StreamMetadataError)
+
+
 def _text(copy: Offloaded) -> bytes:
-    found = {
-        "v": FORMAT,
-        "segment": encode_segment(copy.segment).decode(),
-        "sequence_id": copy.sequence_id,
-        "entries": copy.entries,
-        "bytes": copy.bytes,
-        "rows": copy.rows,
-        "uri": copy.uri,
-        "file_bytes": copy.file_bytes,
-        "sums": copy.sums,
-    }
-    return json.dumps(found, sort_keys=True, separators=(",", ":")).encode()
+    others = (getattr(copy, name) for name in _Stored._fields[1:])
+    return _FORMAT.encode(_Stored(encode_segment(copy.segment).decode(), *others))
 
 
 def _parse(data: bytes, path: str) -> Offloaded:
-    try:
-        found = json.loads(data)
-        if found["v"] != FORMAT:
-            raise ValueError("unknown format version")
-        return Offloaded(
-            decode_segment(found["segment"].encode()),
-            sequence_id=int(found["sequence_id"]),
-            entries=int(found["entries"]),
-            bytes=int(found["bytes"]),
-            rows=int(found["rows"]),
-            uri=str(found["uri"]),
-            file_bytes=int(found["file_bytes"]),
-            sums=str(found["sums"]),
-        )
-    except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
-        raise StreamMetadataError(f"malformed offload record at {path}: {error}") from None
+    with _FORMAT.decoding(data, path) as found:
+        return Offloaded(decode_segment(found.segment.encode()), *found[1:])

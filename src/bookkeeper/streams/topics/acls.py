@@ -9,19 +9,17 @@ only once it is *confirmed*, by being added again. A record with confirmed range
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
-from ...metadata.tree import Node
+from ...errors import InvalidArgumentError, StreamMetadataError
+from ...record_format import RecordFormat, Style
 from ..namespace import Namespace
 from .errors import OldBrokerError, TopicError, TopicLimitError
 from .hosts import is_range, parse_range
 from .members import old_brokers
-from .tables import MAX_ATTEMPTS
+from .tables import SharedValue
 from .topic import DIRECTORY
 
 CLUSTER_NAME = "kafka-cluster"
@@ -37,7 +35,7 @@ RANGES_LEVEL = 2
 """The feature level from which brokers match address ranges."""
 
 
-class InvalidAclError(TopicError):
+class InvalidAclError(TopicError, InvalidArgumentError):
     """A field of an ACL is invalid."""
 
 
@@ -207,8 +205,7 @@ class Acls:
     def __init__(self, namespace: Namespace) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/acls"
         self._namespace = namespace
-        self._tree = namespace.context.tree
-        self._decoded = b"", StoredAcls()
+        self._record = _AclRecord(namespace.context.tree, self.path, StoredAcls())
         self._updating = asyncio.Lock()
 
     async def read(self) -> frozenset[Acl]:
@@ -260,57 +257,59 @@ class Acls:
 
     async def _update(self, change: Callable[[StoredAcls], Awaitable[StoredAcls]]) -> None:
         async with self._updating:
-            for _ in range(MAX_ATTEMPTS):
-                old = self._decode(node := await self._tree.get(self.path, fresh=True))
-                if (new := await change(old)) == old:
-                    return
-                if node is None:
-                    await self._tree.make(self.path)
-                    continue
-                with suppress(RecordChanged, NoSuchRecord):
-                    await self._tree.write(self.path, data := _encode(new), node.version)
-                    self._decoded = data, new
-                    return
-        raise StreamConflictError("the ACLs have too many concurrent changes; try again")
-
-    def _decode(self, node: Node | None) -> StoredAcls:
-        if node is None or not node.data:
-            return StoredAcls()
-        if node.data != self._decoded[0]:
-            try:
-                if (record := json.loads(node.data))["v"] not in (1, 2):
-                    raise ValueError(f"unknown format version {record['v']}")
-                confirmed = _from_rows(record["ranges"] if record["v"] == 2 else {})
-                self._decoded = node.data, StoredAcls(_from_rows(record["acls"]) | confirmed, confirmed)
-            except (ValueError, KeyError, TypeError, AttributeError, InvalidAclError) as error:
-                raise StreamMetadataError(
-                    f"cannot read the ACLs at {self.path} ({error!r}): upgrade if a newer release wrote them, or "
-                    "delete that record and add them again"
-                ) from None
-        return self._decoded[1]
+            await self._record.update(change)
 
 
 async def read_stored(store: Acls) -> StoredAcls:
     """Read the ACLs, with the state of their address ranges. Raises `StreamMetadataError` and `MetadataError`."""
-    return store._decode(await store._tree.get(store.path, fresh=True))
+    return await store._record.read()
 
 
-def _from_rows(by_principal: Mapping[str, Iterable[Sequence[Any]]]) -> frozenset[Acl]:
+_Rows = dict[str, list[tuple[int, int, str, int, int, str]]]
+"""By principal, the other fields of each ACL."""
+
+
+class _Stored(NamedTuple):
+    v: int
+    acls: _Rows
+    ranges: _Rows | None = None
+    """The confirmed address ranges. Version 2 has them, and version 1 does not."""
+
+
+_FORMAT = RecordFormat(
+    _Stored,
+    "ACLs",
+    Style.COMPACT,
+    StreamMetadataError,
+    optional=["ranges"],
+    closed=True,
+    latest=2,
+    remedy="upgrade if a newer release wrote them, or delete that record and add them again",
+)
+
+
+class _AclRecord(SharedValue[StoredAcls]):
+    def _parse(self, data: bytes) -> StoredAcls:
+        with _FORMAT.decoding(data, self.path) as stored:
+            if (stored.v == 2) != (stored.ranges is not None):
+                raise ValueError(f"the fields do not match format version {stored.v}")
+            confirmed = _from_rows(stored.ranges or {})
+            return StoredAcls(_from_rows(stored.acls) | confirmed, confirmed)
+
+    def _encode(self, value: StoredAcls) -> bytes:
+        ranges = _to_rows(value.confirmed) or None
+        data = _FORMAT.encode(_Stored(2 if ranges else 1, _to_rows(value.acls - value.confirmed), ranges))
+        if len(data) > MAX_BYTES:
+            raise TopicLimitError(f"the ACLs would exceed {MAX_BYTES:,} bytes: replace literal names by prefixes")
+        return data
+
+
+def _from_rows(by_principal: _Rows) -> frozenset[Acl]:
     return frozenset(Acl.from_codes(principal, *row) for principal, rows in by_principal.items() for row in rows)
 
 
-def _to_rows(acls: Iterable[Acl]) -> dict[str, list[object]]:
-    rows: dict[str, list[object]] = {}
+def _to_rows(acls: Iterable[Acl]) -> _Rows:
+    rows: _Rows = {}
     for acl in sorted(acls):
         rows.setdefault(acl.principal, []).append(acl[1:])
     return rows
-
-
-def _encode(stored: StoredAcls) -> bytes:
-    record: dict[str, object] = {"v": 1, "acls": _to_rows(stored.acls - stored.confirmed)}
-    if stored.confirmed:
-        record |= {"v": 2, "ranges": _to_rows(stored.confirmed)}
-    data = json.dumps(record, separators=(",", ":")).encode()
-    if len(data) > MAX_BYTES:
-        raise TopicLimitError(f"the ACLs would exceed {MAX_BYTES:,} bytes: replace literal names by prefixes")
-    return data

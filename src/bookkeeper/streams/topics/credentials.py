@@ -8,17 +8,16 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
-import json
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
-from ...metadata.tree import Node
+from ...errors import InvalidArgumentError, StreamMetadataError
+from ...metadata.tree import Check
+from ...record_format import RecordFormat, Style
 from ..namespace import Namespace
 from .errors import TopicError, TopicLimitError
-from .tables import MAX_ATTEMPTS
+from .tables import SharedValue
 from .topic import DIRECTORY
 
 HASHES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
@@ -32,7 +31,7 @@ CREDENTIALS_LEVEL = 2
 """The feature level from which brokers accept stored credentials."""
 
 
-class InvalidCredentialError(TopicError):
+class InvalidCredentialError(TopicError, InvalidArgumentError):
     """A user name, salt or iteration count is invalid."""
 
 
@@ -76,66 +75,55 @@ def check_credential(credential: Credential) -> None:
         raise InvalidCredentialError(f"a salt needs 1 to {MAX_SALT} bytes")
 
 
-class Credentials:
+class _Stored(NamedTuple):
+    rows: list[tuple[str, str, int, str, str, str]]
+    """The user, the mechanism and the fields of `Credential`, with bytes in Base64."""
+
+
+_FORMAT = RecordFormat(
+    _Stored,
+    "users",
+    Style.COMPACT,
+    StreamMetadataError,
+    closed=True,
+    remedy="upgrade if a newer release wrote them, or delete that record and add them again",
+)
+
+
+class Credentials(SharedValue[ByUser]):
     """The credentials of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
 
     def __init__(self, namespace: Namespace) -> None:
-        self.path = f"{namespace.path}/{DIRECTORY}/credentials"
-        self._tree = namespace.context.tree
-        self._decoded: tuple[bytes, ByUser] = b"", {}
+        super().__init__(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/credentials", {})
         self._updating = asyncio.Lock()
 
-    async def read(self) -> ByUser:
-        return self._decode(await self._tree.get(self.path, fresh=True))
-
-    async def update(self, change: Callable[[ByUser], Awaitable[ByUser]]) -> None:
+    async def update(self, change: Callable[[ByUser], Awaitable[ByUser]], guard: Sequence[Check] = ()) -> ByUser:
         """Replace the credentials with the result of `change`, which may be called several times.
 
         Raises `TopicLimitError` and `StreamConflictError`.
         """
         async with self._updating:
-            for _ in range(MAX_ATTEMPTS):
-                old = self._decode(node := await self._tree.get(self.path, fresh=True))
-                if (new := await change(old)) == old:
-                    return
-                if node is None:
-                    await self._tree.make(self.path)
-                    continue
-                with suppress(RecordChanged, NoSuchRecord):
-                    await self._tree.write(self.path, data := _encode(new), node.version)
-                    self._decoded = data, new
-                    return
-        raise StreamConflictError("the users have too many concurrent changes; try again")
+            return await super().update(change, guard)
 
-    def _decode(self, node: Node | None) -> ByUser:
-        if node is None or not node.data:
-            return {}
-        if node.data != self._decoded[0]:
-            try:
-                if (record := json.loads(node.data))["v"] != 1:
-                    raise ValueError(f"unknown format version {record['v']}")
-                credentials = {}
-                for name, mechanism, iterations, *keys in record["rows"]:
-                    if mechanism not in HASHES:
-                        raise ValueError(f"unknown mechanism {mechanism}")
-                    credentials[name, mechanism] = credential = Credential(iterations, *map(b64decode, keys))
-                    check_credential(credential)
-            except (ValueError, KeyError, TypeError, InvalidCredentialError) as error:
-                cause = error if type(error) is ValueError else type(error).__name__  # others may quote the record
-                raise StreamMetadataError(
-                    f"cannot read the users at {self.path} ({cause}): upgrade if a newer release wrote them, or delete "
-                    "that record and add them again"
-                ) from None
-            self._decoded = node.data, credentials
-        return self._decoded[1]
+    def _parse(self, data: bytes) -> ByUser:
+        credentials = {}
+        with _FORMAT.decoding(data, self.path) as stored:
+            for name, mechanism, iterations, *keys in stored.rows:
+                if mechanism not in HASHES:
+                    raise ValueError(f"unknown mechanism {mechanism}")
+                credentials[name, mechanism] = credential = Credential(iterations, *map(b64decode, keys))
+                check_credential(credential)
+        return credentials
+
+    def _encode(self, value: ByUser) -> bytes:
+        rows = [
+            (name, mechanism, iterations, _base64(salt), _base64(stored_key), _base64(server_key))
+            for (name, mechanism), (iterations, salt, stored_key, server_key) in sorted(value.items())
+        ]
+        if len(data := _FORMAT.encode(_Stored(rows))) > MAX_BYTES:
+            raise TopicLimitError(f"the users' credentials would exceed {MAX_BYTES:,} bytes: delete unused users")
+        return data
 
 
-def _encode(credentials: ByUser) -> bytes:
-    rows = [
-        [*key, each.iterations, *(b64encode(value).decode() for value in each[1:])]
-        for key, each in sorted(credentials.items())
-    ]
-    data = json.dumps({"v": 1, "rows": rows}, separators=(",", ":")).encode()
-    if len(data) > MAX_BYTES:
-        raise TopicLimitError(f"the users' credentials would exceed {MAX_BYTES:,} bytes: delete unused users")
-    return data
+def _base64(value: bytes) -> str:
+    return b64encode(value).decode()

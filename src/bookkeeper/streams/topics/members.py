@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from ...errors import StreamMetadataError
+from ...record_format import RecordFormat
 from ..namespace import Namespace
 from .errors import OldBrokerError
 from .topic import DIRECTORY
@@ -50,8 +50,12 @@ class Node(NamedTuple):
         return str(next(iter(self.endpoints.values())))
 
     def encode(self) -> bytes:
-        record = {"v": 1, "id": self.id, "endpoints": self.endpoints, "level": self.level, "acls": self.acls}
-        return json.dumps(record).encode()
+        return _FORMAT.encode(self)
+
+
+_FORMAT = RecordFormat(
+    Node, "broker registration", error=StreamMetadataError, optional=["level", "acls"], transient=["path"]
+)
 
 
 def age_rank(path: str) -> str:
@@ -72,7 +76,7 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     unknown = [path for path in paths if path not in nodes]
     for path, record in zip(unknown, await namespace.context.tree.get_many(unknown), strict=True):
         if record is not None:
-            nodes[path] = _decode(record.data, path)
+            nodes[path] = _FORMAT.decode(record.data, path, path=path)
     brokers: dict[int, Node] = {}
     for node in filter(None, map(nodes.get, paths)):
         if brokers.get(node.id, node).endpoints == node.endpoints:
@@ -104,12 +108,3 @@ async def exclude_old_brokers(namespace: Namespace, feature: str) -> None:
             f"{feature} cannot be enabled while a broker of release 0.2.0 is registered: upgrade or stop "
             + ", ".join(node.address for node in old)
         )
-
-
-def _decode(data: bytes, path: str) -> Node:
-    try:
-        record = json.loads(data)
-        endpoints = {name: Endpoint(*each) for name, each in record["endpoints"].items()}
-        return Node(record["id"], endpoints, path, record.get("level", 0), record.get("acls", False))
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StreamMetadataError(f"cannot read the broker registration {path}: {error!r}") from None

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any, NamedTuple
 
 from ...errors import StreamMetadataError
+from ...record_format import RecordFormat, Style
 from .errors import InvalidTopicError
 
 DIRECTORY = ".kafka"
-FORMAT = 1
 NO_LEADER = -1
 
 OFFSETS_TOPIC = "__consumer_offsets"
@@ -124,35 +124,34 @@ def check_topic_name(name: str) -> None:
         )
 
 
-def _stored_configs(topic: Topic) -> Configs:
-    configs = topic.configs
+class _TopicList(NamedTuple):
+    topics: dict[str, tuple[str, int, tuple[int, ...], dict[str, Any], Origin, State]]
+
+
+_FORMAT = RecordFormat(_TopicList, "topic list", Style.SORTED, StreamMetadataError)
+
+
+def _stored_configs(topic: Topic) -> dict[str, Any]:
+    configs = dict(topic.configs)
     if configs.get("cleanup.policy") == "":
-        configs = {**configs, "cleanup.policy": _NO_CLEANUP}
-    return {**configs, _COMPACTION_ENABLED: "true"} if topic.compaction_enabled else configs
+        configs["cleanup.policy"] = _NO_CLEANUP
+    return configs | {_COMPACTION_ENABLED: "true"} if topic.compaction_enabled else configs
 
 
 def encode_topics(topics: Mapping[str, Topic]) -> bytes:
     rows = {
-        name: [topic.id, topic.partitions, topic.leaders, _stored_configs(topic), topic.origin, topic.state]
+        name: (topic.id, topic.partitions, topic.leaders, _stored_configs(topic), topic.origin, topic.state)
         for name, topic in topics.items()
     }
-    return json.dumps({"v": FORMAT, "topics": rows}, separators=(",", ":"), sort_keys=True).encode()
+    return _FORMAT.encode(_TopicList(rows))
 
 
 def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
     """Parse the record that lists all topics. Raises `StreamMetadataError`."""
-    try:
-        record = json.loads(data or encode_topics({}))
-        if record["v"] != FORMAT:
-            raise ValueError(f"format {record['v']} needs a newer release")
-        topics = {}
-        for name, (topic_id, partitions, leaders, configs, origin, state) in record["topics"].items():
-            enabled = configs.pop(_COMPACTION_ENABLED, None) == "true"
-            if configs.get("cleanup.policy") == _NO_CLEANUP:
-                configs["cleanup.policy"] = ""
-            topics[name] = Topic(
-                name, topic_id, partitions, tuple(leaders), configs, Origin(origin), State(state), enabled
-            )
-        return topics
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StreamMetadataError(f"cannot read the topic list at {path}: {error}") from None
+    topics, rows = {}, _FORMAT.decode(data, path).topics if data else {}
+    for name, (topic_id, partitions, leaders, configs, origin, state) in rows.items():
+        enabled = configs.pop(_COMPACTION_ENABLED, None) == "true"
+        if configs.get("cleanup.policy") == _NO_CLEANUP:
+            configs["cleanup.policy"] = ""
+        topics[name] = Topic(name, topic_id, partitions, leaders, configs, origin, state, enabled)
+    return topics

@@ -9,17 +9,26 @@ All calls block. After construction, only the thread that writes the logs may ma
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
+from ....errors import CorruptMetadata
+from ....record_format import RecordFormat, Style
 from ....runtime import Files
 
 log = logging.getLogger(__name__)
 
 NAME = "REMOVED_LOGS"
-FORMAT = 1
+
+
+class _Record(NamedTuple):
+    removed: list[tuple[int, int]]
+    """The first and last id of each range."""
+
+
+_FORMAT = RecordFormat(_Record, "list of removed logs", Style.LINE)
 
 
 class RemovedLogs:
@@ -38,22 +47,20 @@ class RemovedLogs:
 
     def _load(self) -> list[range]:
         try:
-            stored = json.loads(self._files.read_bytes(self._path))
-            if stored["v"] != FORMAT:
-                raise ValueError(f"unknown format version {stored['v']}")
-            return [range(first, last + 1) for first, last in stored["removed"]]
+            stored = _FORMAT.decode(self._files.read_bytes(self._path), self._path)
+            return [range(first, last + 1) for first, last in stored.removed]
         except FileNotFoundError:
             return []
-        except (OSError, ValueError, TypeError, KeyError) as error:
+        except (OSError, CorruptMetadata) as error:
             log.warning("ignoring %s: %r", self._path, error)
             return []
 
     def add(self, log_ids: Iterable[range]) -> None:
         """Record logs that are absent and unused. A failure only costs a search of the index after the next start."""
         self._removed = _merged([*self._removed, *log_ids])
-        body = json.dumps({"v": FORMAT, "removed": [(ids.start, ids.stop - 1) for ids in self._removed]})
+        data = _FORMAT.encode(_Record([(ids.start, ids.stop - 1) for ids in self._removed]))
         try:
-            self._files.write_atomically(self._path, f"{body}\n".encode())
+            self._files.write_atomically(self._path, data)
         except OSError as error:
             log.info("cannot write %s: %s", self._path, error)
 

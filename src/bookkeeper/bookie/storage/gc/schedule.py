@@ -7,17 +7,18 @@ is missing or damaged, the intervals begin again.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Mapping
-from typing import Protocol
+from typing import Any, Protocol
 
+from ....errors import CorruptMetadata
+from ....record_format import RecordFormat, Style
 from ....runtime import Runtime, Workers
 
 log = logging.getLogger(__name__)
 
 NAME = "GC_SCHEDULE"
-FORMAT = 1
+_FORMAT = RecordFormat(dict[str, Any], "schedule", Style.LINE)
 
 
 class Periodic(Protocol):
@@ -36,13 +37,12 @@ class Schedule:
 
     async def load(self, worker: Workers) -> None:
         try:
-            stored = json.loads(await worker.submit(self._runtime.files.read_bytes, self._path))
-            if stored["v"] != FORMAT:
-                raise ValueError(f"unknown format version {stored['v']}")
-            ages = {name: (self._runtime.wall_ms() - stored[name]) / 1000 for name in self._work if name in stored}
+            data = await worker.submit(self._runtime.files.read_bytes, self._path)
+            with _FORMAT.decoding(data, self._path) as stored:
+                ages = {name: (self._runtime.wall_ms() - stored[name]) / 1000 for name in self._work if name in stored}
         except FileNotFoundError:
             return
-        except (OSError, ValueError, TypeError, KeyError, OverflowError) as error:
+        except (OSError, CorruptMetadata) as error:
             log.warning("ignoring %s: %r", self._path, error)
             return
         for name, age in ages.items():
@@ -56,9 +56,9 @@ class Schedule:
         if times == self._saved:
             return
         offset = self._runtime.wall_ms() - self._runtime.now() * 1000
-        body = json.dumps({"v": FORMAT} | {name: round(offset + last * 1000) for name, last in times.items()})
+        data = _FORMAT.encode({name: round(offset + last * 1000) for name, last in times.items()})
         try:
-            await worker.submit(self._runtime.files.write_atomically, self._path, f"{body}\n".encode())
+            await worker.submit(self._runtime.files.write_atomically, self._path, data)
         except OSError as error:
             log.warning("cannot write %s: %s", self._path, error)
         else:

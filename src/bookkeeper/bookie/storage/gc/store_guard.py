@@ -31,7 +31,8 @@ from itertools import islice
 from ....errors import BookieError, CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
 from ....metadata import walking
 from ....metadata.api import MetadataDriver, SessionEvent
-from ....metadata.restores import UNKNOWN, Hold, RestoreRecords, Witness
+from ....metadata.bookie_records import UNKNOWN, Witness
+from ....metadata.restores import Hold, RestoreRecords
 from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ....runtime import Runtime
 from ....types import BookieId
@@ -190,7 +191,7 @@ class StoreGuard:
             connections = self._connections
             local = self._local()  # before the counter is read, so that their ids are below it
             next_id = await restores.next_id()
-            stored = await records.witness(self._bookie_id)
+            stored = await records.bookies.witness(self._bookie_id)
             sequence = 0 if stored is None else stored.value.sequence
             if sign := await self._sign_of_restore(sequence, next_id, local):
                 self._report = Witness()
@@ -209,7 +210,9 @@ class StoreGuard:
             if sign or sequence == UNKNOWN or (advance and not _covers_all(hold)) or state != self._witnessed:
                 sequence = max(sequence + 1, self._mark.sequence + 1, self._runtime.wall_ms())
                 witness = replace(self._report, sequence=sequence)
-                await records.write_witness(self._bookie_id, witness, None if stored is None else stored.version)
+                await records.bookies.write_witness(
+                    self._bookie_id, witness, None if stored is None else stored.version
+                )
                 self._mark = StoreMark(self._mark.owner, sequence, next_id, _just_ahead(local, next_id))
                 self._witnessed = state
             self._connections_checked = connections

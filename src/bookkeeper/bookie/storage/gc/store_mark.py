@@ -6,18 +6,16 @@ The file has two lines: JSON with `"v": 1` and the fields of `StoreMark`, then i
 
 from __future__ import annotations
 
-import json
 import logging
-import zlib
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 
+from ....record_format import RecordFormat, Style
 from ....runtime import Files
 
 log = logging.getLogger(__name__)
 
 NAME = "STORE_MARK"
-FORMAT = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,20 +32,21 @@ class StoreMark:
     last check. Applications chose these ids, so they are no sign of a restore."""
 
 
+_FORMAT = RecordFormat(StoreMark, "metadata counters", Style.CHECKSUMMED, remedy="ignoring this copy")
+
+
 def read_mark(files: Files, directories: Sequence[str], owner: str) -> StoreMark:
     """Read the metadata store counters that the bookie `owner` last saved in `directories`. Damaged files are ignored,
     and the counters are 0 if none are found."""
     marks = [StoreMark(owner)]
     for directory in directories:
         try:
-            body, checksum = files.read_bytes(f"{directory}/{NAME}").splitlines()
-            values = json.loads(body)
-            if int(checksum, 16) != zlib.crc32(body) or values.pop("v") != FORMAT:
-                raise ValueError("wrong checksum or format version")
-            marks.append(StoreMark(**values))
+            path = f"{directory}/{NAME}"
+            if mark := _FORMAT.decode_or_none(files.read_bytes(path), warn_about=path):
+                marks.append(mark)
         except FileNotFoundError:
             continue
-        except (OSError, ValueError) as error:
+        except OSError as error:
             log.warning("ignoring %s in %s: %s", NAME, directory, error)
     return max((mark for mark in marks if mark.owner == owner), key=lambda mark: mark.sequence)
 
@@ -55,9 +54,8 @@ def read_mark(files: Files, directories: Sequence[str], owner: str) -> StoreMark
 def write_mark(files: Files, directories: Sequence[str], mark: StoreMark) -> None:
     """Save the metadata store's counters in every directory. A failure is only logged, so that a full disk does not
     stop garbage collection."""
-    body = json.dumps({"v": FORMAT, **asdict(mark)}).encode()
     for directory in directories:
         try:
-            files.write_atomically(f"{directory}/{NAME}", b"%s\n%08x\n" % (body, zlib.crc32(body)))
+            files.write_atomically(f"{directory}/{NAME}", _FORMAT.encode(mark))
         except OSError as error:
             log.warning("cannot write %s in %s: %s", NAME, directory, error)
