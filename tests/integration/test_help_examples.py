@@ -230,19 +230,19 @@ async def check_metadata_backup(sh):
     assert "3 bookies" in await sh.run("metadata verify metadata.backup")
 
 
-async def check_shell_initnewcluster(sh):
+async def check_metadata_init(sh):
     sh.write_settings()
     await sh.example()
     assert re.search(r"[0-9a-f-]{36}", await sh.run("shell whatisinstanceid --conf bk_server.conf"))
 
 
-async def check_shell_autorecovery(sh):
-    for state in ("disabled", "enabled"):
-        await sh.example()
-        assert state in await sh.run("shell autorecovery")
+async def check_repair_pause(sh):
+    await sh.example()
+    assert (await sh.json("repair status"))["paused"]
+    await sh.run("repair resume")
 
 
-async def check_shell_recover(sh):
+async def check_repair_recover(sh):
     await write_ledgers(sh, bookies=2, count=1)
     async with sh.own_cluster(3):
         assert f"{sh.bookie}=1" in await sh.example()

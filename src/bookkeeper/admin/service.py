@@ -1,4 +1,4 @@
-"""HTTP beside a bookie or beside autorecovery: what is served on which port (spec autorecovery-admin §9.1, §10.1).
+"""Starts the HTTP server of a bookie or an autorecovery process (spec autorecovery-admin §9.1, §10.1).
 
 httpServerEnabled                          the API and /metrics on httpServerHost:httpServerPort
 statsProviderClass, no httpServerEnabled   /metrics alone on prometheusStatsHttpAddress:prometheusStatsHttpPort,
@@ -36,9 +36,9 @@ log = logging.getLogger(__name__)
 async def serving(
     runtime: Runtime, config: ServerConfiguration, bookie: Bookie | None
 ) -> AsyncIterator[Callable[[AutoRecovery], None]]:
-    """Answer what the settings ask for, as long as the body runs. Raises `OSError`, `ConfigurationError`.
+    """Serve the configured API and metrics while the block runs. Raises `OSError`, `ConfigurationError`.
 
-    Gives who is to be told when this process takes part in autorecovery.
+    Yields a callback, to be called whenever autorecovery starts in this process.
     """
     settings = LiveSettings(config) if bookie is None else bookie.settings
     metrics = Metrics(runtime, config, bookie, settings)
@@ -75,7 +75,7 @@ async def serving(
 def _api(
     runtime: Runtime, config: ServerConfiguration, metrics: Metrics, bookie: Bookie | None, held: AsyncExitStack
 ) -> dict[str, Handler]:
-    """All endpoints. What they hold is closed with `held`."""
+    """Return the handlers of all endpoints by path, and register their cleanup with `held`."""
     access, background = Access(runtime, config), Background(runtime)
     held.push_async_callback(access.close)
     held.push_async_callback(background.close)

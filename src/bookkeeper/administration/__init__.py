@@ -1,1 +1,44 @@
 """Cluster administration: `Admin`, the operations behind the commands, the HTTP routes and the console."""
+
+from ..autorecovery.diagnosis import Findings, Verdict
+from ..autorecovery.manual import LedgerOutcome
+from ..autorecovery.renames import Renamed
+from ..autorecovery.unrecoverable import Loss
+from ..metadata.api import BookieServiceInfo, CheckKind
+from .admin import Admin, connect_admin
+from .bookies import Assignment, BookieAddress, BookieState, BookieStatus, SettingsResult
+from .cluster import ClusterIdentity, ClusterStatus
+from .ledgers import DeletionPlan, EntryDiagnosis, ListedLedger
+from .losses import LossPlan
+from .progress import Progress
+from .rebalancing import BookieUsage, RebalancePlan, RebalanceResult
+from .repair import RepairMark, RepairStatus
+
+__all__ = [
+    "Admin",
+    "Assignment",
+    "BookieAddress",
+    "BookieServiceInfo",
+    "BookieState",
+    "BookieStatus",
+    "BookieUsage",
+    "CheckKind",
+    "ClusterIdentity",
+    "ClusterStatus",
+    "DeletionPlan",
+    "EntryDiagnosis",
+    "Findings",
+    "LedgerOutcome",
+    "ListedLedger",
+    "Loss",
+    "LossPlan",
+    "Progress",
+    "RebalancePlan",
+    "RebalanceResult",
+    "Renamed",
+    "RepairMark",
+    "RepairStatus",
+    "SettingsResult",
+    "Verdict",
+    "connect_admin",
+]

@@ -20,8 +20,15 @@ from ..metadata import configured_service_uri, open_driver
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
 from .backup.operations import Backups
+from .bookies import Bookies
+from .cluster import Cluster
 from .context import AdminContext
 from .diagnosis.operations import Diagnostics
+from .ledgers import Ledgers
+from .losses import Losses
+from .low_level import LowLevel
+from .rebalancing import Rebalancing
+from .repair import Repairs
 
 
 def connect_admin(
@@ -40,8 +47,8 @@ def connect_admin(
       SQLite file is created. Operations that contact bookies then raise `IllegalOpError`.
     - `runtime`: clock, network and disk. Tests pass a simulated one.
 
-    Raises `ConfigurationError` for an invalid URI or setting, and `MetadataStoreError` if the store is unreachable or
-    has no cluster.
+    Raises `ConfigurationError` for an invalid URI or setting, `MetadataUnavailableError` if the store is unreachable,
+    and `NotFoundError` if it has no cluster.
     """
     settings = config if config is not None else ServerConfiguration.from_mapping({})
     if not isinstance(settings, ServerConfiguration):
@@ -57,6 +64,12 @@ def connect_admin(
             client = await connect(address, config=settings.system_client_settings(), runtime=runtime)
             admin = Admin(client, config=settings)
             admin._close = client.close
+            try:
+                async with admin._context.store_timeout():
+                    await admin._context.require_cluster()
+            except BaseException:
+                await client.close()
+                raise
         return admin
 
     return Opening(open_admin(), "connect_admin")
@@ -80,8 +93,8 @@ class Admin(Diagnostics, Backups):
     Operations return frozen dataclasses and print nothing. Long ones take a `progress` callback, and can be cancelled
     and run again. Those that destroy data are split into a plan and its application, which checks the plan again.
 
-    Every operation raises `IncorrectParameterError` for an invalid argument, and `MetadataStoreError` if the metadata
-    store fails or does not respond for `metadataTimeoutSec`.
+    Every operation raises `InvalidArgumentError` for an invalid argument, and `MetadataUnavailableError` if the
+    metadata store does not respond for `metadataTimeoutSec`.
     """
 
     def __init__(self, client: BookKeeper, *, config: ServerConfiguration | None = None) -> None:
@@ -95,6 +108,20 @@ class Admin(Diagnostics, Backups):
 
     def _bind(self, context: AdminContext) -> None:
         super().__init__(context)
+        self.bookies = Bookies(context)
+        """Lists, assigns, drains and decommissions bookies."""
+        self.repair = Repairs(context)
+        """Controls autorecovery, and re-replicates a bookie's data manually."""
+        self.rebalancing = Rebalancing(context)
+        """Evens out the disk usage of the bookies."""
+        self.losses = Losses(context)
+        """Finds ledgers that cannot be repaired, and accepts their data loss."""
+        self.ledgers = Ledgers(context)
+        """Lists, diagnoses and deletes ledgers without their passwords."""
+        self.cluster = Cluster(context)
+        """Identifies, creates and tests the cluster."""
+        self.low_level = LowLevel(context)
+        """Edits cookies and other raw metadata, as Java's admin shell does."""
         self._close: Callable[[], Awaitable[None]] | None = None
 
     @property

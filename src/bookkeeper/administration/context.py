@@ -8,16 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from ..autorecovery.daemon import repair_with
+from ..autorecovery.repair import Repair
+from ..client.arguments import check_integer, wrong_type
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
-from ..errors import ClientClosedError, IllegalOpError, StoreTimeout
+from ..errors import (
+    BookieNotFoundError,
+    ClientClosedError,
+    IllegalOpError,
+    IncorrectParameterError,
+    NotInitialized,
+    StoreTimeout,
+)
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
+from ..types import BookieId, parse_bookie_id
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,6 +56,20 @@ class AdminContext:
         if self.connected_client is None:
             raise IllegalOpError("this operation contacts bookies: connect without metadata_only")
         return self.connected_client
+
+    def repair(self, **overrides: Any) -> Repair:
+        """Create the component that re-replicates ledgers, with `overrides` applied to the settings."""
+        return repair_with(self.runtime, self.settings.model_copy(update=overrides), self.driver, self.client)
+
+    async def require_cluster(self) -> None:
+        """Raise `NotInitialized` if the metadata store has no cluster."""
+        await require_cluster(self.driver, self.uri)
+
+    async def require_known(self, bookie: BookieId, remedy: str = "") -> None:
+        """Raise `BookieNotFoundError` unless the bookie has a cookie or is registered."""
+        known = (await self.driver.discovery.list_all()).value
+        if bookie not in known and not await self.driver.registration.is_registered(bookie):
+            raise BookieNotFoundError(f"{bookie} is not a bookie of {self.uri}: see `bookkeeper bookies list`{remedy}")
 
     @asynccontextmanager
     async def store_timeout(self) -> AsyncIterator[None]:
@@ -78,6 +103,15 @@ class AdminContext:
                         deadline.reschedule(asyncio.get_running_loop().time() + self.timeout_seconds)
 
 
+async def require_cluster(driver: MetadataDriver, address: str) -> None:
+    """Raise `NotInitialized` if the metadata store has no cluster."""
+    if not await driver.admin.exists():
+        raise NotInitialized(
+            f"there is no cluster in the metadata store {address}: check the URI, or create one with "
+            "`bookkeeper shell initnewcluster`"
+        )
+
+
 class Operations:
     """Base class of `Admin` and of its groups of operations."""
 
@@ -97,3 +131,35 @@ def operation(
             return await method(self, *args, **kwargs)
 
     return guarded
+
+
+def bookie_id(text: str) -> BookieId:
+    """Validate a bookie id. Raises `InvalidArgumentError`."""
+    if not isinstance(text, str):
+        wrong_type("a bookie id", "a str such as 'bookie1:3181'", text)
+    return parse_bookie_id(text)
+
+
+def bookie_ids(texts: Collection[str]) -> list[BookieId]:
+    """Validate a collection of bookie ids, and drop duplicates. Raises `InvalidArgumentError`."""
+    return [*dict.fromkeys(map(bookie_id, listed("the bookies", texts)))]
+
+
+def listed(name: str, values: Collection[T]) -> list[T]:
+    """Copy a collection argument. Raises `WrongTypeError` for a single value, such as one string."""
+    if isinstance(values, str | bytes) or not isinstance(values, Collection):
+        wrong_type(name, "a list", values)
+    return [*values]
+
+
+def check_range(name: str, value: int, low: int = 0, high: int = 2**63 - 1) -> None:
+    """Raise `IncorrectParameterError` unless an argument is an integer from `low` to `high`."""
+    check_integer(name, value)
+    if not low <= value <= high:
+        raise IncorrectParameterError(f"{name} must be from {low} to {high}, not {value}")
+
+
+def check_type(name: str, value: object, kind: type) -> None:
+    """Raise `WrongTypeError` unless an argument is an instance of `kind`."""
+    if not isinstance(value, kind):
+        wrong_type(name, f"a {kind.__name__}", value)

@@ -16,12 +16,14 @@ class Progress:
     """The units of work completed in this stage."""
     total: int | None = None
     """The units of work in this stage, or None if the number is not known yet."""
+    detail: str = ""
+    """Further status for display, such as the reason for a pause."""
     warning: str = ""
     """A problem that the operator should see now, such as a ledger that makes no progress."""
 
 
 ProgressCallback = Callable[[Progress], None]
-"""Runs on the client's event loop, so it must not block. An exception that it raises ends the operation."""
+"""Runs on the client's event loop, so it must neither block nor raise."""
 
 
 def ignore(_report: object) -> None:

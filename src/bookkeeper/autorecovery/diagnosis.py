@@ -70,7 +70,7 @@ class Findings:
     witnesses: Sequence[Witness] = ()
 
 
-async def look_into(
+async def collect_findings(
     driver: MetadataDriver, client: BookKeeper, ledger_id: int, entry_id: int | None = None
 ) -> Findings:
     """Ask every bookie of an entry for its copy. `entry_id`: None for the last one.

@@ -1,15 +1,11 @@
 """Manual repair: `recover` and `decommission` (spec autorecovery-admin §7.1, §7.2).
 
-Theory of operation
+`Recovery` replaces the source bookies in every fragment, whether they are running or not. Each ledger is moved under
+its lock (`mover`). While one ledger waits for its lock or for a Java target, the next one is copied. An open ledger
+with a source in its current ensemble is first fenced and closed, but only if replacement bookies exist.
 
-`recover` gives every fragment that names one of the source bookies others in their place, whether these run or not: a
-bookie that runs is drained, and its copies are as good a source as any. Each ledger is moved under its lock
-(`mover`). While one waits for its lock or for a Java target, the next one is copied.
-A ledger that is being written and has a source in its current ensemble is recovered first, which fences its writer off.
-That happens only if there are bookies to replace the sources.
-
-`decommission` leaves the work to autorecovery: it asks for an audit, and waits until no ledger stores entries on the
-bookie any more. Then the bookie's cookie may go.
+`decommission` leaves the copying to autorecovery: it triggers an audit, and waits until no ledger stores entries on the
+bookie. Only then may the bookie's cookie be deleted.
 """
 
 from __future__ import annotations
@@ -34,7 +30,9 @@ from ..errors import (
     MetadataError,
     NoSuchLedger,
     NoSuchLedgerOnMetadataError,
+    ServiceUnavailable,
     SessionLost,
+    UnsafeOperationError,
 )
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
@@ -50,11 +48,11 @@ from .mover import CopyMissingError, Mover
 from .repair import Repair
 
 FIRST_WAIT_SECONDS = 1.0
-"""Between two checks of a decommission's progress."""
+"""The shortest interval between two checks of a decommission's progress."""
 LONGEST_WAIT_SECONDS = 10.0
-"""The same when many ledgers are left."""
+"""The longest interval between those checks, which applies when many ledgers are left."""
 CHECKED_PER_SECOND = 500
-"""Ledgers left that add one second to the wait."""
+"""The interval grows by one second for this many remaining ledgers."""
 STALLED_SECONDS = 5.0
 """Time without progress after which the remaining ledgers are diagnosed."""
 UNEXPLAINED_SECONDS = 30.0
@@ -73,27 +71,39 @@ class Move:
 
     first: int
     last: int
+    """The ids of the fragment's first and last entries."""
     old: tuple[BookieId, ...]
     new: tuple[BookieId, ...] | None
-    """None: there are not enough bookies."""
+    """The new ensemble, or None if the fragment could not be moved."""
     copies: int = 0
-    """Written."""
+    """The number of entry replicas written."""
     bytes: int = 0
-    """Of them, as they are stored."""
+    """The stored size of those replicas."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class LedgerOutcome:
     """The result of recovering one ledger, or the plan in a dry run."""
 
     ledger_id: int
     fenced: bool = False
-    """It had to be recovered first."""
+    """Whether the ledger was open, and had to be fenced and closed first."""
+    moves: tuple[Move, ...] = ()
+    error: str = ""
+    """The reason why the ledger was not fully recovered, or empty."""
+    locked: bool = False
+    """Whether it failed because another process holds the ledger's lock."""
+    seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The state of one ledger's recovery while it runs."""
+
+    ledger_id: int
+    fenced: bool = False
     moves: list[Move] = field(default_factory=list)
     error: str = ""
-    locked: bool = False
-    """The error is that another process has the ledger's lock."""
-    seconds: float = 0.0
 
 
 async def ledgers_of(
@@ -141,7 +151,7 @@ class Recovery:
         self._copying = asyncio.Lock()  # many ledgers may wait for their locks, and get them together
 
     async def recover_all(self, ledger_ids: AsyncIterable[int]) -> AsyncGenerator[LedgerOutcome, None]:
-        """Recover these ledgers, and yield the outcomes of those concerned, in order. Raises `MetadataError`."""
+        """Recover these ledgers, and yield the outcomes of the affected ones in order. Raises `MetadataError`."""
         tasks = TaskScope(self._runtime, "recovery", lambda *_: None)  # each task's error is awaited
         started: deque[asyncio.Task[LedgerOutcome | None]] = deque()
         unreadable = None
@@ -170,7 +180,7 @@ class Recovery:
         `idle` is called when it starts to wait, and when it ends. Raises `MetadataError`; other failures are reported
         in the outcome.
         """
-        outcome, started = LedgerOutcome(ledger_id), self._runtime.now()
+        outcome, started, locked = _Attempt(ledger_id), self._runtime.now(), False
         try:
             if not await self._prepare(outcome):
                 return None
@@ -178,17 +188,19 @@ class Recovery:
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             return None
         except (LockHeld, LockLostError, SessionLost):
-            outcome.locked = True
+            locked = True
             outcome.error = "another process is repairing the ledger, or its lock was lost; try again later"
+        except ServiceUnavailable:
+            raise
         except (BKError, CopyMissingError) as error:
             outcome.error = str(error)
             outcome.moves = [replace(move, new=None) for move in outcome.moves]  # none is confirmed
         finally:
             idle()
-        outcome.seconds = self._runtime.now() - started
-        return outcome
+        seconds = self._runtime.now() - started
+        return LedgerOutcome(ledger_id, outcome.fenced, tuple(outcome.moves), outcome.error, locked, seconds)
 
-    async def _prepare(self, outcome: LedgerOutcome) -> bool:
+    async def _prepare(self, outcome: _Attempt) -> bool:
         """Return whether the ledger is affected, and close it if it is being written to a source."""
         ledger_id = outcome.ledger_id
         record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
@@ -204,7 +216,7 @@ class Recovery:
                 pass
         return True
 
-    async def _move_locked(self, outcome: LedgerOutcome, idle: Callable[[], None]) -> None:
+    async def _move_locked(self, outcome: _Attempt, idle: Callable[[], None]) -> None:
         deadline = self._runtime.now() + self._lock_seconds
         while True:
             try:
@@ -225,14 +237,14 @@ class Recovery:
         bad = (index for index, bookie in enumerate(fragment.ensemble) if bookie in self._sources)
         return Damage(fragment, frozenset(bad))
 
-    async def _move_all(self, outcome: LedgerOutcome, idle: Callable[[], None], mover: Mover | None) -> None:
+    async def _move_all(self, outcome: _Attempt, idle: Callable[[], None], mover: Mover | None) -> None:
         """Move the ledger's affected fragments. Without a `mover`, only choose the targets."""
         async with self._copying:
             await self._move_fragments(outcome, mover)
         if mover is not None and mover.unstable_seconds:
             idle()
 
-    async def _move_fragments(self, outcome: LedgerOutcome, mover: Mover | None) -> None:
+    async def _move_fragments(self, outcome: _Attempt, mover: Mover | None) -> None:
         record, last_confirmed = await self._repair.read(outcome.ledger_id)
         for fragment in fragments_of(record, last_confirmed):
             damage = self._damage(fragment)
@@ -258,7 +270,7 @@ class Recovery:
 
 
 def stores_entries(metadata: LedgerMetadata, bookie: BookieId) -> bool:
-    """Whether the bookie has, or may yet get, entries of the ledger."""
+    """Whether the ledger stores entries on the bookie, or may still write some to it."""
     for fragment in fragments_of(metadata, metadata.last_entry_id):
         for index, member in enumerate(fragment.ensemble):
             if member == bookie and (fragment.ends(index) is not None or not _ended(metadata, fragment.first)):
@@ -271,7 +283,7 @@ def _ended(metadata: LedgerMetadata, first: int) -> bool:
 
 
 async def trigger_audit(driver: MetadataDriver) -> None:
-    """Ask the auditor for an audit now. Raises `IllegalOpError` if there is none to ask, `MetadataError`."""
+    """Request an immediate audit. Raises `IllegalOpError` if repair is paused or no auditor is elected."""
     marks = driver.underreplication
     if not await marks.is_enabled():
         raise IllegalOpError("Autorecovery is disabled. So giving up!")
@@ -325,11 +337,11 @@ async def decommission(
 
 async def _require_stopped(repair: Repair, bookie: BookieId) -> None:
     if bookie in await repair.available():
-        raise IllegalOpError(f"Bookie: {bookie} is not shutdown yet: stop it first")
+        raise UnsafeOperationError(f"Bookie: {bookie} is not shutdown yet: stop it first")
 
 
 async def dependent_ledgers(driver: MetadataDriver, bookie: BookieId) -> list[int]:
-    """The ledgers that store entries on a bookie, or may yet. Raises `MetadataError`."""
+    """Return the ids of the ledgers that store, or may still write, entries on a bookie. Raises `MetadataError`."""
     async with aclosing(ledgers_of(driver, [bookie])) as ledgers:
         return [metadata.ledger_id async for metadata in ledgers if stores_entries(metadata, bookie)]
 
@@ -351,14 +363,14 @@ async def _still_dependent(driver: MetadataDriver, bookie: BookieId, ledger_ids:
 async def remove_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
     """Delete a bookie's cookie, and return whether it had one.
 
-    Raises `IllegalOpError` while a ledger stores entries on the bookie: without its cookie it cannot restart with them.
+    Raises `UnsafeOperationError` while a ledger stores entries on the bookie, which cannot restart without a cookie.
     """
     try:
         cookie = await driver.cookies.read(bookie)
     except CookieNotFound:
         cookie = None
     if left := await dependent_ledgers(driver, bookie):
-        raise IllegalOpError(
+        raise UnsafeOperationError(
             f"the cookie of {bookie} was kept, because {len(left)} ledgers still store entries on it "
             f"(first: {left[0]}); recover them first"
         )

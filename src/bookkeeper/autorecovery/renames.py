@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 
 from ..bookie.node.freed_ids import free_id
 from ..errors import NoSuchLedger
@@ -29,16 +29,16 @@ from .fragments import bookies_of
 from .manual import dependent_ledgers
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Renamed:
-    """What was looked at and changed so far."""
+    """The result of replacing a bookie id in the ledger metadata."""
 
     issued: int = 0
-    """Ledgers looked at."""
+    """The number of ledgers read."""
     updated: int = 0
-    """Ledgers whose record was changed, or would be."""
-    refused: list[int] = field(default_factory=list)
-    """Ledgers that were left alone: one of their ensembles names both ids."""
+    """The number of ledgers whose metadata was changed, or would be in a dry run."""
+    refused: tuple[int, ...] = ()
+    """The ledgers that were skipped because one of their ensembles contains both ids."""
 
 
 def renamed(record: LedgerMetadata, old: BookieId, new: BookieId) -> LedgerMetadata:
@@ -86,18 +86,18 @@ class Renaming:
         return self.report
 
     async def _one(self, ledger_id: int) -> None:
-        self.report.issued += 1
+        self.report = replace(self.report, issued=self.report.issued + 1)
         try:
             found = await self._driver.ledgers.read(ledger_id)
             if self._old not in bookies_of(found.value):
                 return
             if clashes(found.value, self._old, self._new):
-                self.report.refused.append(ledger_id)
+                self.report = replace(self.report, refused=(*self.report.refused, ledger_id))
                 return
             if not self._dry_run:
                 await self._pace.take(1)
                 await update_ledger(self._driver.ledgers, ledger_id, found, self._named, self._renamed)
-            self.report.updated += 1
+            self.report = replace(self.report, updated=self.report.updated + 1)
         except NoSuchLedger:
             return
 

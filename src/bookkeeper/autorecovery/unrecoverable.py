@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 
 from ..bookie.node.health import Health, read_health
 from ..bookie.node.substitutes import stored_cookie
@@ -37,7 +37,7 @@ from .salvage import beyond_recovery
 from .survivors import Survivors
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Loss:
     """The state of a ledger that cannot be completed."""
 
@@ -50,8 +50,9 @@ class Loss:
     """The ids up to `last_entry_id` that have no copy."""
     outsiders: Sequence[BookieId] = ()
     """The bookies outside the write sets from which surviving entries must be copied back."""
-    causes: list[str] = field(default_factory=list)
-    obstacles: list[str] = field(default_factory=list)
+    causes: tuple[str, ...] = ()
+    """What went wrong, such as a bookie that is down."""
+    obstacles: tuple[str, ...] = ()
     """The reasons not to accept the loss yet, each with its remedy."""
 
 
@@ -93,14 +94,17 @@ class Unrecoverable:
         loss, _ = await self._survey(record, verify=True)
         return loss if _needs_operator(record, loss) else None
 
-    async def accept(self, ledger_id: int) -> Loss | None:
+    async def accept(self, ledger_id: int, planned: Loss | None = None) -> Loss | None:
         """Examine a ledger again, and accept its loss unless the result has obstacles. May be interrupted and repeated.
 
-        Raises `BKError` if a bookie fails meanwhile, and `VersionConflict` if the ledger changes.
+        A loss that exceeds `planned` is an obstacle. Raises `BKError` if a bookie fails meanwhile, and
+        `VersionConflict` if the ledger changes.
         """
         loss = await self.examine(ledger_id)
         if loss is None or loss.obstacles:
             return loss
+        if planned is not None and _exceeds(loss, planned):
+            return replace(loss, obstacles=("it would lose more than was planned: check it again",))
         if not loss.end_unknown:
             with suppress(BKError):  # then it is closed below
                 async with self._client.open_ledger_as_admin(ledger_id, recover=True):
@@ -159,17 +163,17 @@ class Unrecoverable:
         survivors = Survivors(Replicas(self._client.context, record, digest_of(record)))
         await survivors.ask(running | named if verify else running)  # an unregistered bookie may still serve
         absent = named & survivors.silent if verify else named - (running - survivors.silent)
-        loss = Loss(record.ledger_id, record.last_entry_id)
+        last, end_unknown = record.last_entry_id, False
         if not record.closed:
-            loss.end_unknown = closing or beyond_recovery(record, absent | survivors.unsure)
-            ended = loss.end_unknown or record.state is LedgerState.IN_RECOVERY
-            loss.last_entry_id = max(record.last_ensemble[0] - 1, survivors.last_entry_id if ended else -1)
-        loss.entries = await survivors.lost(loss.last_entry_id, verify=verify)
-        loss.outsiders = sorted(survivors.outsiders)
-        loss.causes = [f"{bookie} is down" for bookie in sorted(absent)]
-        loss.causes += [f"{bookie} may have lost data" for bookie in sorted(named & survivors.unsure)]
-        if loss.end_unknown or _gives_up_more(record, loss):
-            loss.obstacles = await self._obstacles(named, absent | survivors.silent, survivors)
+            end_unknown = closing or beyond_recovery(record, absent | survivors.unsure)
+            ended = end_unknown or record.state is LedgerState.IN_RECOVERY
+            last = max(record.last_ensemble[0] - 1, survivors.last_entry_id if ended else -1)
+        entries = await survivors.lost(last, verify=verify)
+        causes = [f"{bookie} is down" for bookie in sorted(absent)]
+        causes += [f"{bookie} may have lost data" for bookie in sorted(named & survivors.unsure)]
+        loss = Loss(record.ledger_id, last, end_unknown, entries, sorted(survivors.outsiders), tuple(causes))
+        if end_unknown or _gives_up_more(record, loss):
+            loss = replace(loss, obstacles=tuple(await self._obstacles(named, absent | survivors.silent, survivors)))
         return loss, survivors
 
     async def _obstacles(
@@ -216,7 +220,13 @@ def _disks(bookie: BookieId, roots: Collection[str]) -> set[str]:
 
 def _unparsable(ledger_id: int) -> Loss:
     remedy = "restore its metadata or delete it, as `bookkeeper doctor` advises"
-    return Loss(ledger_id, causes=["its metadata cannot be parsed"], obstacles=[remedy])
+    return Loss(ledger_id, causes=("its metadata cannot be parsed",), obstacles=(remedy,))
+
+
+def _exceeds(loss: Loss, planned: Loss) -> bool:
+    """Whether a loss gives up any entry that the plan would have kept."""
+    earlier_end = loss.end_unknown and (not planned.end_unknown or loss.last_entry_id < planned.last_entry_id)
+    return earlier_end or not set(loss.entries).issubset(planned.entries)
 
 
 def _gives_up_more(record: LedgerMetadata, loss: Loss) -> bool:

@@ -76,14 +76,15 @@ SUBJECTS = {
     },
     "Operating a cluster": {
         "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
-        "bookies": CommandInfo("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
+        "bookies": CommandInfo("bookies", "app", "List, assign and decommission the bookies of a cluster."),
+        "repair": CommandInfo("repair", "app", "Pause, resume and inspect the re-replication of lost data."),
         "rebalance": CommandInfo(
             "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
         ),
         "losses": CommandInfo(
             "losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."
         ),
-        "metadata": CommandInfo("metadata", "app", "Back up and restore the metadata store."),
+        "metadata": CommandInfo("metadata", "app", "Create, back up and restore a cluster's metadata."),
         "disks": CommandInfo("disks", "app", "Add, remove and restore the disks of a stopped bookie."),
         "config": CommandInfo(
             "configuration.command", "app", "Check a bookie's settings, or change them while it runs."

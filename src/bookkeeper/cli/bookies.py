@@ -1,27 +1,33 @@
-"""The `bookies` commands: list the bookies, and assign them to groups and racks."""
+"""The `bookies` commands: list, assign and decommission bookies."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Annotated, Any
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Annotated
 
 import typer
 
-from ..client.client import BookKeeper
-from ..client.placement import mapping
-from ..client.placement.groups import ALL, check_group_name
-from ..client.placement.topology import parse_location
-from ..errors import BookKeeperError, ConfigurationError, IncorrectParameterError, MetadataError
+from ..administration import Admin, Assignment, Progress
+from ..errors import BookKeeperError, CorruptMetadata, InvalidArgumentError
 from ..runtime import Runtime
-from ..types import BookieId, parse_bookie_id
-from . import remote
-from .options import JsonOption, duration_option, grouped
-from .output import EXIT_USAGE, execute, fail, human_bytes, print_json, print_notice, print_table
-from .session import Access, Session, open_session, run_on_cluster
+from .options import BookieArgument, JsonOption, bookie_ids, duration_option, grouped
+from .output import (
+    EXIT_USAGE,
+    execute,
+    fail,
+    human_bytes,
+    print_json,
+    print_line,
+    print_notice,
+    print_table,
+    showing_progress,
+)
+from .session import Access, administer, announce, open_session
 from .settings import ClusterOptions
 
-app = typer.Typer(no_args_is_help=True, help="List the bookies of a cluster, and assign them to groups and racks.")
+app = typer.Typer(no_args_is_help=True, help="List, assign and decommission the bookies of a cluster.")
 
 RETRY_SECONDS = 0.2
 
@@ -40,22 +46,15 @@ def list_(
     if wait:
         execute(lambda runtime: _wait(runtime, cluster, wait, timeout))
 
-    async def work(session: Session) -> None:
-        writable = await session.client.writable_bookies()
-        readonly = await session.client.readonly_bookies() - writable
-        known = await session.client.all_bookies()
-        space = await session.client.bookie_info()
-        assigned = await _assignments(session.client)
-        rows = [
-            {
-                "bookie": bookie,
-                "state": "writable" if bookie in writable else "read-only" if bookie in readonly else "down",
-                "free_bytes": space[bookie].free if bookie in space else None,
-                "total_bytes": space[bookie].total if bookie in space else None,
-            }
-            | assigned(bookie)
-            for bookie in sorted(known | writable | readonly)
-        ]
+    async def work(admin: Admin) -> None:
+        assigned: Mapping[str, Assignment] = {}
+        try:
+            assigned = await admin.bookies.assignments()
+        except CorruptMetadata as error:
+            print_notice(f"warning: cannot read the groups and racks: {error}")
+        rows = [asdict(each) for each in await admin.bookies.list()]
+        for row in rows if assigned else ():
+            row |= asdict(assigned.get(row["bookie"], Assignment()))
         if as_json:
             print_json(rows)
         elif rows:
@@ -67,25 +66,13 @@ def list_(
                 "bookie`, or pass --wait if they are starting"
             )
 
-    run_on_cluster(cluster, work, Access.CLIENT)
-
-
-async def _assignments(bk: BookKeeper) -> Callable[[BookieId], dict[str, Any]]:
-    """Return a lookup of a bookie's groups and rack for `bookies list`; empty if no bookie was assigned any."""
-    try:
-        found = await mapping.read_assignments(bk.context.driver.tree)
-    except MetadataError as error:
-        print_notice(f"warning: cannot read the groups and racks: {error}")
-        found = mapping.Assignments()
-    if not found.groups:
-        return lambda _: {}
-    return lambda bookie: {"groups": sorted(found.groups.get(bookie, ())), "rack": found.racks.get(bookie)}
+    administer(cluster, work, Access.CLIENT)
 
 
 @app.command()
 @grouped
 def assign(
-    bookie: Annotated[str, typer.Argument(metavar="BOOKIE", help="Bookie id, such as bookie1:3181.")],
+    bookie: BookieArgument,
     cluster: ClusterOptions,
     group: Annotated[
         list[str] | None, typer.Option("--group", "-g", help="Replace its groups with this one. Repeatable.")
@@ -100,32 +87,48 @@ def assign(
     """
     if remove == bool(group or rack is not None):
         fail("pass --group or --rack, or else --remove", EXIT_USAGE)
-    try:
-        bookie_id = parse_bookie_id(bookie)
-        groups = [] if remove else [check_group_name(name) for name in group] if group else None
-        location = None if rack is None else parse_location(rack)
-    except (ConfigurationError, IncorrectParameterError) as error:
-        fail(str(error), EXIT_USAGE)
-    if ALL in (groups or ()):
-        fail(f"{ALL!r} stands for all bookies, and cannot be the name of a group", EXIT_USAGE)
-    address = cluster.target()
+    address, groups = cluster.target(), [] if remove else group or None
 
-    async def work(session: Session) -> mapping.Assignments:
-        driver = session.driver
-        known = {*(await driver.discovery.list_all()).value, *(await mapping.read_assignments(driver.tree)).groups}
-        if not (new or bookie_id in known or await driver.registration.is_registered(bookie_id)):
-            fail(f"{bookie} is not a bookie of {address}: see `bookkeeper bookies list`, or pass --new")
-        await mapping.assign(driver.tree, bookie_id, groups, location)
-        return await mapping.read_assignments(driver.tree)
+    async def work(admin: Admin) -> Assignment:
+        try:
+            return await admin.bookies.assign(bookie, groups=groups, rack=rack, new=new)
+        except InvalidArgumentError as error:
+            fail(str(error), EXIT_USAGE)
 
-    now = run_on_cluster(cluster, work)
-    where = f", in rack {now.racks[bookie]}" if bookie in now.racks else ""
-    print_notice(
-        f"{bookie} at {address} has the groups: {', '.join(sorted(now.groups.get(bookie, ()))) or 'none'}{where}"
-    )
+    now = administer(cluster, work)
+    where = f", in rack {now.rack}" if now.rack else ""
+    print_notice(f"{bookie} at {address} has the groups: {', '.join(now.groups) or 'none'}{where}")
 
 
-app.command()(remote.readonly)
+@app.command()
+@grouped
+def readonly(
+    bookie: BookieArgument,
+    cluster: ClusterOptions,
+    off: Annotated[bool, typer.Option("--off", help="Make it writable again.")] = False,
+) -> None:
+    """Make a running bookie read-only. Needs its HTTP API; pass the admin token and TLS settings with --conf."""
+    (name,) = bookie_ids([bookie])
+    cluster.target()
+    administer(cluster, lambda admin: admin.bookies.set_read_only(name, not off))
+    print_notice(f"{bookie} is {'writable' if off else 'read-only'}")
+
+
+@app.command()
+@grouped
+def decommission(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Remove a stopped bookie: wait until autorecovery has re-replicated its ledgers, then delete its cookie.
+
+    Ledgers that make no progress are listed with the reason. It may be interrupted and run again.
+    """
+    (name,) = bookie_ids([bookie])
+    target = announce(cluster, f"bookie {name}")
+    with showing_progress() as progress:
+        deleted = administer(target, lambda admin: admin.bookies.decommission(name, progress=progress), Access.ADMIN)
+    if as_json:
+        print_json({"bookie": name, "cookie_deleted": deleted})
+    else:
+        print_line(f"{name} is decommissioned: no ledger stores entries on it")
 
 
 async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: float) -> None:
@@ -133,17 +136,16 @@ async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: 
     trouble: BookKeeperError | None = None
     found = 0
 
-    async def poll(bk: BookKeeper) -> None:
+    def seen(report: Progress) -> None:
         nonlocal found
-        while (found := len(await bk.writable_bookies())) < count:  # noqa: ASYNC110 - the store decides
-            await asyncio.sleep(RETRY_SECONDS)
+        found = report.done
 
     try:
         async with asyncio.timeout(timeout):
             while True:
                 try:
                     async with open_session(runtime, cluster, Access.CLIENT) as session:
-                        return await poll(session.client)
+                        return await session.admin.bookies.wait_writable(count, progress=seen)
                 except BookKeeperError as error:
                     trouble = error
                 await asyncio.sleep(RETRY_SECONDS)
@@ -154,6 +156,6 @@ async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: 
 
 
 def _cell(value: object) -> str:
-    if isinstance(value, list):
+    if isinstance(value, tuple):
         return ",".join(value) or "-"
     return human_bytes(value) if isinstance(value, int) else str(value or "-")

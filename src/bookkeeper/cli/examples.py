@@ -49,16 +49,13 @@ EXAMPLES: dict[str, dict[str, str]] = {
         ),
     },
     "metadata backup": {"Back up the metadata to a file": "bookkeeper metadata backup metadata.backup"},
-    "shell initnewcluster": {
-        "Create the cluster before you start its first bookie": "bookkeeper shell initnewcluster --conf bk_server.conf",
+    "metadata init": {
+        "Create the cluster before you start its first bookie": "bookkeeper metadata init --conf bk_server.conf",
     },
-    "shell autorecovery": {
-        "Pause repairs before planned maintenance": "bookkeeper shell autorecovery --disable",
-        "Resume them when the bookies are back": "bookkeeper shell autorecovery --enable",
-    },
-    "shell recover": {
-        "List the ledgers that use a bookie": "bookkeeper shell recover bookie1:3181 --query",
-        "Re-replicate them to other bookies": "bookkeeper shell recover bookie1:3181",
+    "repair pause": {"Pause repairs before planned maintenance": "bookkeeper repair pause"},
+    "repair recover": {
+        "List the ledgers that use a bookie": "bookkeeper repair recover bookie1:3181 --query",
+        "Re-replicate them to other bookies": "bookkeeper repair recover bookie1:3181",
     },
     "stream create": {
         "Create the stream orders": "bookkeeper stream create orders",
@@ -124,7 +121,7 @@ EXAMPLES: dict[str, dict[str, str]] = {
 }
 """For each command, a sentence that introduces an example, mapped to the example's shell command line."""
 
-WITHOUT_URI = {"localbookie", "bookie", "config check", "shell initnewcluster"}
+WITHOUT_URI = {"localbookie", "bookie", "config check", "metadata init"}
 """The commands whose examples do not rely on `BOOKKEEPER_URI`."""
 
 

@@ -41,9 +41,9 @@ from .output import (
     print_table,
     text_of,
 )
-from .session import Access, Session, Stop, run_on_cluster, stoppable
+from .session import Access, Session, Stop, administer, announce, run_on_cluster, stoppable
 from .settings import ClusterOptions
-from .target import LedgerTargets, announce
+from .why import why
 
 app = typer.Typer(no_args_is_help=True, help="Create, append to, read, follow, inspect, list and delete ledgers.")
 
@@ -448,16 +448,12 @@ def delete(
     """
     ledger_ids = list(dict.fromkeys(ledger_ids))
     target = announce(cluster, f"{'ledgers' if ledger_ids[1:] else 'ledger'} {', '.join(map(str, ledger_ids))}")
-    ledgers = LedgerTargets(target, ledger_ids)
+    plan = administer(target, lambda admin: admin.ledgers.plan_delete(ledger_ids))
     if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
-
-    async def work(session: Session) -> None:
-        for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
-            if await session.driver.restores.export_ledger(ledger_id) is None:  # an unreadable record may be deleted
-                await session.client.get_ledger_metadata(ledger_id)
-        await ledgers.delete(session)
-
-    run_on_cluster(target, work, Access.CLIENT)
+    administer(target, lambda admin: admin.ledgers.delete(plan))
     if as_json:
         print_json({"deleted": ledger_ids})
+
+
+app.command()(why)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Annotated, Any
 
 import typer
 
-from ..autorecovery.daemon import repair_with
-from ..autorecovery.unrecoverable import Loss, Unrecoverable
-from ..errors import BKError, MetadataError, NoSuchLedger, ServiceUnavailable
+from ..administration import Admin, Loss
 from ..types import MAX_LEDGER_ID
 from .options import JsonOption, grouped
 from .output import (
@@ -24,11 +22,10 @@ from .output import (
     print_json,
     print_line,
     print_notice,
-    text_of,
+    showing_progress,
 )
-from .session import Access, Session, require_cluster, run_on_cluster
+from .session import Access, administer, announce
 from .settings import ClusterOptions
-from .target import announce
 
 SHOWN_RANGES = 5
 
@@ -67,22 +64,24 @@ def losses(
         fail(f"a ledger id is a number from 0 to {MAX_LEDGER_ID}", EXIT_USAGE)
     gone = [each.strip() for some in options.gone or () for each in some.split(",")]
     target = announce(cluster, "ledgers that cannot be recovered") if options.apply else None
-    config, address, results = cluster.settings(), cluster.address(), []
 
-    async def work(session: Session) -> None:
-        driver, client = session.driver, session.client
-        await require_cluster(driver, address)
-        ledgers = Unrecoverable(driver, client, repair_with(session.runtime, config, driver, client), gone)
-        await ledgers.check_gone()
-        async for loss in _process(ledgers, ledger_ids, options.apply):
-            results.append(_as_json(loss, options.apply) | ({"lost": [*_ranges(loss.entries)]} if as_json else {}))
-            if not as_json:
-                _show(loss, options.apply)
+    def show(loss: Loss) -> None:
+        if not as_json:
+            _show(loss, options.apply)
 
-    run_on_cluster(target or cluster, work, Access.ADMIN)
-    skipped = sum(bool(each["obstacles"]) for each in results)
+    async def work(admin: Admin) -> Sequence[Loss]:
+        with showing_progress() as progress:
+            plan = await admin.losses.plan(ledger_ids or None, gone=gone, verify=options.apply, progress=progress)
+        if options.apply:
+            return await admin.losses.accept(plan, on_ledger=show)
+        for loss in plan.losses:
+            show(loss)
+        return plan.losses
+
+    results = administer(target or cluster, work, Access.ADMIN)
+    skipped = sum(bool(each.obstacles) for each in results)
     if as_json:
-        print_json(results)
+        print_json([_as_json(loss, options.apply) for loss in results])
     elif not results:
         console.print("no ledger needs a decision")
     elif options.apply:
@@ -93,24 +92,6 @@ def losses(
         )
     if skipped or (results and not options.apply):
         raise typer.Exit(EXIT_ERROR)
-
-
-async def _process(ledgers: Unrecoverable, ledger_ids: list[int] | None, apply: bool) -> AsyncIterator[Loss]:
-    if not (ledger_ids or apply):
-        async for found in ledgers.find():
-            yield found
-        return
-    for ledger_id in ledger_ids or [each.ledger_id async for each in ledgers.find()]:
-        try:
-            loss = await (ledgers.accept if apply else ledgers.examine)(ledger_id)
-        except NoSuchLedger:
-            loss = Loss(ledger_id, causes=["it does not exist"], obstacles=["check its id"]) if ledger_ids else None
-        except ServiceUnavailable:
-            raise
-        except (BKError, MetadataError) as error:
-            loss = Loss(ledger_id, causes=[text_of(error)], obstacles=["remove that cause, and try again"])
-        if loss is not None:
-            yield loss
 
 
 def _ranges(entry_ids: Sequence[int]) -> Iterator[tuple[int, int]]:
@@ -129,6 +110,7 @@ def _as_json(loss: Loss, apply: bool) -> dict[str, Any]:
         "causes": loss.causes,
         "obstacles": loss.obstacles,
         "accepted": apply and not loss.obstacles,
+        "lost": [*_ranges(loss.entries)],
     }
 
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
 import typer
 
+from ..errors import ConfigurationError
+from ..types import BookieId, parse_bookie_id
 from ..units import parse_duration, parse_rate, parse_size
 from .output import EXIT_USAGE, fail
 
@@ -39,6 +41,7 @@ NamespaceOption = Annotated[
 ]
 DEFAULT_NAMESPACE = "/streams"
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+BookieArgument = Annotated[str, typer.Argument(metavar="BOOKIE", help="Bookie id, such as bookie1:3181.")]
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,14 @@ def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
         if not key or not equals:
             fail(f"{flag} {text}: expected KEY=VALUE", EXIT_USAGE)
     return [(key, value) for key, _, value in split]
+
+
+def bookie_ids(texts: Iterable[str]) -> list[BookieId]:
+    """Parse bookie ids. Ends the command if one is invalid."""
+    try:
+        return [parse_bookie_id(text.strip()) for text in texts]
+    except ConfigurationError as error:
+        fail(str(error), EXIT_USAGE)
 
 
 def grouped(command: Callable[..., None]) -> Callable[..., None]:

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from ..autorecovery.rebalancing.plan import OPEN, Plan
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal, Rebalancer
-from ..client.context import Placement
-from ..client.placement.mapping import read_assignments
-from ..client.placement.pulsar import RESOLVERS
-from ..client.placement.resolver import SCRIPT
-from ..config import ClientConfiguration
-from ..errors import ConfigurationError, MetadataError
-from ..metadata.rebalance_status import RebalanceStatus
-from ..runtime import Runtime
-from ..types import BookieId, parse_bookie_id
+from ..administration import Admin, Progress, RebalancePlan, RebalanceResult
+from ..administration.rebalancing import MIN_RATE
+from ..autorecovery.rebalancing.plan import OPEN
+from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal
+from ..errors import ConfigurationError
+from ..types import parse_bookie_id
 from ..units import parse_rate
 from .options import JsonOption, grouped
 from .output import (
@@ -37,10 +33,9 @@ from .output import (
     print_notice,
     print_table,
 )
-from .session import Access, Session, run_on_cluster
+from .session import Access, administer
 from .settings import ClusterOptions
 
-MIN_RATE = 1000
 LOG_SECONDS = 10
 """The interval between progress lines when stderr is not a terminal."""
 EXAMPLES = 5
@@ -92,169 +87,123 @@ def rebalance(
     It fences no writer, pauses for repair, and may be interrupted and run again. Pass the clients' placement settings
     with --conf. With --apply, it exits with 1 if moves are left undone or a drained bookie is not empty.
     """
-    goal, address = options.goal(), cluster.target() if apply else cluster.address()
-    resolver = run_on_cluster(cluster, partial(_rack_resolver, cluster.client_settings()))
-    config = cluster.settings(reppDnsResolverClass=resolver)
+    goal = options.goal()
+    if not apply:
+        with activity("reading the ledger metadata"):
+            plan = administer(cluster, partial(_plan, goal), Access.ADMIN)
+        if as_json:
+            print_json(_document(plan, goal))
+            return
+        _print_plan(plan, goal)
+        _print_limits(plan, goal)
+        if plan.moves:
+            print_notice("nothing was changed; add --apply to move the data")
+        return
 
-    async def work(session: Session) -> bool:
-        runtime, driver, client = session.runtime, session.driver, session.client
-        rebalancer, report = Rebalancer(config, driver, client, goal), _Report(goal, client.context.placement)
-        if not apply:
-            with activity("reading the ledger metadata"):
-                plan = await rebalancer.plan()
-            report.plan(plan, as_json)
-            if plan.moves and not as_json:
-                print_notice("nothing was changed; add --apply to move the data")
-            return True
-        print_notice(f"target: the cluster at {address} (instance id {await driver.admin.instance_id()})")
+    def starting(first: RebalancePlan) -> None:
+        if first.moves and not as_json:
+            _print_plan(first, goal)
+
+    async def run(admin: Admin) -> RebalanceResult:
+        print_notice(f"target: {await admin.cluster.identity()}")
         with activity("planning") as show:
-            plan = await rebalancer.run(lambda first: report.start(first, as_json), _progress(runtime, show))
-        return report.result(plan, rebalancer.status, rebalancer.failed, as_json)
+            return await admin.rebalancing.run(**asdict(goal), on_plan=starting, progress=_progress(show))
 
-    if not run_on_cluster(cluster, work, Access.ADMIN, reppDnsResolverClass=resolver):
+    cluster.target()
+    result = administer(cluster, run, Access.ADMIN)
+    if as_json:
+        counts = {name: getattr(result, name) for name in ("moved_ledgers", "copied_bytes", "failed", "done")}
+        print_json(_document(result.remaining, goal) | counts)
+    else:
+        _print_result(result, goal)
+    if not result.done:
         raise typer.Exit(EXIT_ERROR)
 
 
-async def _rack_resolver(settings: ClientConfiguration, session: Session) -> str | None:
-    """Return the name of the resolver that reads racks from the metadata store, so that a rebalance respects racks even
-    without --conf. Return None if no racks are stored, or the settings already choose a resolver."""
-    if settings.networkTopologyScriptFileName or settings.reppDnsResolverClass.rpartition(".")[2] != SCRIPT:
-        return None
-    try:
-        if (await read_assignments(session.driver.tree)).racks:
-            return RESOLVERS[-1]
-    except MetadataError as error:
-        print_notice(f"warning: cannot read the stored racks: {error}")
-    print_notice("note: no racks are known; if the clients use a topology script, pass their settings with --conf")
-    return None
+async def _plan(goal: Goal, admin: Admin) -> RebalancePlan:
+    return await admin.rebalancing.plan(drain=goal.drain, tolerance=goal.tolerance, progress=_progress(lambda _: None))
 
 
-def _progress(runtime: Runtime, show: Callable[[str], None]) -> Callable[[RebalanceStatus], None]:
-    due = runtime.now() + LOG_SECONDS
+def _progress(show: Callable[[str], None]) -> Callable[[Progress], None]:
+    due = time.monotonic() + LOG_SECONDS
 
-    def report(status: RebalanceStatus) -> None:
+    def report(now: Progress) -> None:
         nonlocal due
-        total = status.copied_bytes + status.remaining_bytes
-        text = (
-            f"copied {human_bytes(status.copied_bytes)} of about {human_bytes(total)} "
-            f"({status.copied_bytes / total:.0%}), {counted(status.moved_ledgers, 'ledger')} moved"
-            if total
-            else "planning"
-        ) + ("; paused while autorecovery repairs ledgers" if status.paused else "")
+        text = f"{now.stage}; {now.detail}" if now.detail else now.stage
+        if now.total:
+            share = now.done / now.total
+            text = f"copied {human_bytes(now.done)} of about {human_bytes(now.total)} ({share:.0%}), {now.detail}"
         show(text)
-        if not notes.is_terminal and runtime.now() >= due:
-            due = runtime.now() + LOG_SECONDS
+        if now.warning:
+            print_notice(now.warning)
+        elif not notes.is_terminal and time.monotonic() >= due:
+            due = time.monotonic() + LOG_SECONDS
             print_notice(text)
 
     return report
 
 
-class _Report:
-    """Prints the plan and the result of a rebalance, as text or JSON."""
+def _print_plan(plan: RebalancePlan, goal: Goal) -> None:
+    _print_usage(plan)
+    estimate = f", about {_duration(plan.size / goal.rate)} at {human_bytes(goal.rate)}/s" if goal.rate else ""
+    summary = f"plan: move {human_bytes(plan.size)} of {counted(len(plan.moves), 'ledger')}{estimate}"
+    print_line(summary if plan.moves else "nothing to move")
 
-    def __init__(self, goal: Goal, placement: Placement) -> None:
-        self._goal = goal
-        self._placement = placement
 
-    def start(self, plan: Plan, as_json: bool) -> None:
-        if plan.moves and not as_json:
-            self._table(plan)
-            self._summary(plan)
+def _print_result(result: RebalanceResult, goal: Goal) -> None:
+    plan, names = result.remaining, ", ".join(goal.drain)
+    _print_usage(plan)
+    print_line(f"moved {counted(result.moved_ledgers, 'ledger')} and copied {human_bytes(result.copied_bytes)}")
+    _print_limits(plan, goal)
+    if result.moved_ledgers:
+        print_line("the old copies are freed by garbage collection and compaction; back up the metadata again now")
+    for ledger_id, error in [*result.failed.items()][:EXAMPLES]:
+        print_notice(f"warning: ledger {ledger_id} was not moved: {error}")
+    if plan.moves:
+        print_error(f"{counted(len(plan.moves), 'ledger')} should still move; run the command again")
+    elif names and result.done:
+        print_line(f"no ledger uses {names}")
+    elif names:
+        print_error(f"some ledgers still use {names}")
 
-    def plan(self, plan: Plan, as_json: bool) -> None:
-        if as_json:
-            print_json(self._document(plan))
-            return
-        self._table(plan)
-        self._summary(plan)
-        self._limits(plan)
 
-    def result(self, plan: Plan, status: RebalanceStatus, failed: Mapping[int, str], as_json: bool) -> bool:
-        """Print the outcome of a rebalance, and return whether it reached its goal."""
-        done = not plan.moves and not (plan.blocked if self._goal.drain else failed and not plan.balanced)
-        if as_json:
-            counts = {"moved_ledgers": status.moved_ledgers, "copied_bytes": status.copied_bytes}
-            print_json(self._document(plan) | counts | {"failed": failed, "done": done})
-            return done
-        self._table(plan)
-        print_line(f"moved {counted(status.moved_ledgers, 'ledger')} and copied {human_bytes(status.copied_bytes)}")
-        self._limits(plan)
-        if status.moved_ledgers:
-            print_line("the old copies are freed by garbage collection and compaction; back up the metadata again now")
-        for ledger_id, error in [*failed.items()][:EXAMPLES]:
-            print_notice(f"warning: ledger {ledger_id} was not moved: {error}")
-        if plan.moves:
-            print_error(f"{counted(len(plan.moves), 'ledger')} should still move; run the command again")
-        elif self._goal.drain:
-            names = ", ".join(self._goal.drain)
-            if done:
-                print_line(f"no ledger uses {names}")
-            else:
-                print_error(f"some ledgers still use {names}")
-        return done
+def _print_usage(plan: RebalancePlan) -> None:
+    rows = []
+    for each in plan.bookies:
+        sizes = [each.stored_bytes, each.planned_bytes] if plan.moves else [each.stored_bytes]
+        cells = [f"{human_bytes(size)} ({round(100 * size / each.capacity_bytes, 4):.3g}%)" for size in sizes]
+        rows.append([each.bookie, each.state, each.rack, human_bytes(each.capacity_bytes), *cells])
+    print_table(None, ["bookie", "state", "rack", "capacity", "stored", *["planned"] * bool(plan.moves)], rows)
 
-    def _state(self, plan: Plan, bookie: BookieId) -> str:
-        found = plan.bookies[bookie]
-        return "refilling" if found.refilling else "writable" if found.writable else "read-only"
 
-    def _table(self, plan: Plan) -> None:
-        rows = []
-        for bookie, each in plan.bookies.items():
-            sizes = [plan.before[bookie], plan.after[bookie]] if plan.moves else [plan.before[bookie]]
-            cells = [f"{human_bytes(size)} ({round(100 * size / each.capacity, 4):.3g}%)" for size in sizes]
-            location = self._placement.location(bookie)
-            rows.append([bookie, self._state(plan, bookie), location, human_bytes(each.capacity), *cells])
-        print_table(None, ["bookie", "state", "rack", "capacity", "stored", *["planned"] * bool(plan.moves)], rows)
-
-    def _summary(self, plan: Plan) -> None:
-        if not plan.moves:
-            print_line("nothing to move")
-            return
-        rate = self._goal.rate
-        time = f", about {_duration(plan.size / rate)} at {human_bytes(rate)}/s" if rate else ""
-        print_line(f"plan: move {human_bytes(plan.size)} of {counted(len(plan.moves), 'ledger')}{time}")
-
-    def _limits(self, plan: Plan) -> None:
-        """Explain what a rebalance plan does not achieve: ledgers that cannot move, and remaining imbalance."""
-        by_reason: dict[str, list[int]] = defaultdict(list)
-        for each in plan.blocked:
-            by_reason[each.reason].append(each.ledger_id)
-        for reason, ids in by_reason.items():
-            some = ", ".join(map(str, ids[:EXAMPLES])) + (", ..." if len(ids) > EXAMPLES else "")
-            advice = "; wait for its writer, or close it with `bookkeeper ledger read --recover`" * (reason == OPEN)
-            print_line(f"{counted(len(ids), 'ledger')} ({some}) cannot leave: {reason}{advice}")
-        if not plan.balanced:
-            reasons = " or ".join(reason for reason, _ in plan.refusals.most_common())
-            cause = (
-                f"each emptier bookie {reasons}" if reasons else "the ledgers are too large, open or awaiting repair"
+def _print_limits(plan: RebalancePlan, goal: Goal) -> None:
+    """Explain what a rebalance plan does not achieve: ledgers that cannot move, and remaining imbalance."""
+    by_reason: dict[str, list[int]] = defaultdict(list)
+    for each in plan.blocked:
+        by_reason[each.reason].append(each.ledger_id)
+    for reason, ids in by_reason.items():
+        some = ", ".join(map(str, ids[:EXAMPLES])) + (", ..." if len(ids) > EXAMPLES else "")
+        advice = "; wait for its writer, or close it with `bookkeeper ledger read --recover`" * (reason == OPEN)
+        print_line(f"{counted(len(ids), 'ledger')} ({some}) cannot leave: {reason}{advice}")
+    if plan.imbalance:
+        print_line(
+            f"usage cannot be brought within {100 * goal.tolerance:g}% of the fullest bookie's: {plan.imbalance}"
+        )
+    for usage in plan.bookies:
+        if usage.bookie in goal.drain and usage.writable:
+            print_notice(
+                f"warning: {usage.bookie} is writable, so it keeps getting new ledgers; make it read-only with "
+                f"`bookkeeper bookies readonly {usage.bookie}`, or restart it with --readOnly"
             )
-            print_line(
-                f"usage cannot be brought within {100 * self._goal.tolerance:g}% of the fullest bookie's: {cause}"
-            )
-        for bookie in self._goal.drain:
-            if plan.bookies[bookie].writable:
-                print_notice(
-                    f"warning: {bookie} is writable, so it keeps getting new ledgers; make it read-only with "
-                    f"`bookkeeper bookies readonly {bookie}`, or restart it with --readOnly"
-                )
 
-    def _document(self, plan: Plan) -> dict[str, Any]:
-        return {
-            "bookies": [
-                {
-                    "bookie": bookie,
-                    "state": self._state(plan, bookie),
-                    "rack": self._placement.location(bookie),
-                    "capacity_bytes": each.capacity,
-                    "stored_bytes": plan.before[bookie],
-                    "planned_bytes": plan.after[bookie],
-                }
-                for bookie, each in plan.bookies.items()
-            ],
-            "moves": [{"ledger": each, **asdict(move)} for each, moves in plan.moves.items() for move in moves],
-            "blocked": [{"ledger": each.ledger_id, "reason": each.reason} for each in plan.blocked],
-            "balanced": None if self._goal.drain else plan.balanced,
-        }
+
+def _document(plan: RebalancePlan, goal: Goal) -> dict[str, Any]:
+    return {
+        "bookies": [{key: value for key, value in asdict(each).items() if key != "writable"} for each in plan.bookies],
+        "moves": [{"ledger": each, **asdict(move)} for each, moves in plan.moves.items() for move in moves],
+        "blocked": [{"ledger": each.ledger_id, "reason": each.reason} for each in plan.blocked],
+        "balanced": None if goal.drain else not plan.imbalance,
+    }
 
 
 def _duration(seconds: float) -> str:

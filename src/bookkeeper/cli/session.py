@@ -20,15 +20,16 @@ import bookkeeper
 
 from ..client.client import BookKeeper
 from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
-from ..errors import MetadataError, NotInitialized
+from ..errors import NotInitialized, StalePlanError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
-from .output import execute
+from .output import execute, print_notice
 from .settings import ClusterOptions
 
 if TYPE_CHECKING:
     from ..administration.admin import Admin
+    from ..administration.cluster import ClusterIdentity
 
 T = TypeVar("T")
 
@@ -78,16 +79,7 @@ class Target:
     """A cluster's identity, recorded before a confirmation prompt to detect that it was replaced meanwhile."""
 
     cluster: ClusterOptions
-    exists: bool
-    instance_id: str | None
-
-    @classmethod
-    async def read(cls, cluster: ClusterOptions, driver: MetadataDriver) -> Target:
-        exists = await driver.admin.exists()
-        return cls(cluster, exists, await driver.admin.instance_id() if exists else None)
-
-    def __str__(self) -> str:
-        return f"the cluster at {self.cluster.address()} (instance id {self.instance_id})"
+    identity: ClusterIdentity
 
 
 def run_on_cluster(
@@ -115,11 +107,20 @@ def administer(
     return run_on_cluster(where, lambda session: work(session.admin), access, **overrides)
 
 
+def announce(cluster: ClusterOptions, what: str, access: Access = Access.METADATA) -> Target:
+    """Print what a command is about to change in which cluster, even with --force. Return the cluster's identity."""
+    cluster.target()
+    identity = administer(cluster, lambda admin: admin.cluster.identity(), access)
+    if identity.exists:
+        print_notice(f"target: {what} in {identity}")
+    return Target(cluster, identity)
+
+
 @contextlib.asynccontextmanager
 async def open_session(
     runtime: Runtime, where: ClusterOptions | Target, access: Access = Access.METADATA, **overrides: Any
 ) -> AsyncIterator[Session]:
-    """Connect a command to its cluster. Raises `MetadataError` if the cluster the user confirmed was replaced."""
+    """Connect a command to its cluster. Raises `StalePlanError` if the cluster the user confirmed was replaced."""
     cluster = where.cluster if isinstance(where, Target) else where
     uri, client = cluster.address(), None
     async with contextlib.AsyncExitStack() as stack:
@@ -135,12 +136,13 @@ async def open_session(
         else:
             opening = driver_of(uri, runtime, cluster.settings(**overrides), create=access is Access.NEW_STORE)
             driver = await stack.enter_async_context(opening)
+        session = Session(runtime, driver, uri, cluster.settings(**overrides), client)
         if isinstance(where, Target):
-            if await Target.read(cluster, driver) != where:
-                raise MetadataError(f"{where} was replaced while this command ran; nothing was changed")
+            if await session.admin.cluster.identity() != where.identity:
+                raise StalePlanError(f"{where.identity} was replaced while this command ran; nothing was changed")
         elif access is Access.METADATA:
             await require_cluster(driver, uri)
-        yield Session(runtime, driver, uri, cluster.settings(**overrides), client)
+        yield session
 
 
 async def require_cluster(driver: MetadataDriver, address: str) -> None:

@@ -127,7 +127,7 @@ async def test_invalid_parameters_are_client_errors_and_change_nothing(api, capl
 
 async def test_destructive_calls_are_same_origin_idempotent_and_logged(api, caplog):
     """SEC-44, except for authentication."""
-    caplog.set_level(logging.INFO, "bookkeeper.admin")
+    caplog.set_level(logging.INFO, "bookkeeper")
     ledger = await api.write()
     delete = f"{API}/ledger/delete?ledger_id={ledger}"
     for method in ("GET", "POST"):

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from bookkeeper.administration import bookie_api
 from bookkeeper.autorecovery.daemon import AutoRecovery
-from bookkeeper.cli import remote
 from bookkeeper.metadata import open_driver
 from tests.support.cli import command, findings
 from tests.support.monitored import fetch
@@ -42,7 +42,7 @@ async def test_all_bookies_accept_a_change_or_none_makes_it(monitored, uri, monk
     assert "a restart undoes" in (await command("config", "set", "replicationRateByBytes=5000", *everywhere)).stderr
     await until(lambda: paces and paces[-1]._bytes.rate == 5000, "repair is throttled")
     assert (await b2.metric("settings_changed"), await b2.metric("settings_changes_refused_total")) == ([1], [2])
-    assert (await fetch(f"{b1.url}{remote.SETTINGS}")).json["replicationRateByBytes"] == "5000"
+    assert (await fetch(f"{b1.url}{bookie_api.SETTINGS}")).json["replicationRateByBytes"] == "5000"
 
     async def reported():
         return "=5000 on b1, b2" in (await findings(uri)).get("settings-changed", {}).get("what", "")
@@ -77,7 +77,7 @@ async def test_a_bookie_that_cannot_be_reached_is_explained(monitored, uri, monk
     assert "not a running bookie" in (await command(*change, "-b", "b3", code=1)).stderr
     await command(*change, code=2)
     await command(*change, "gcWaitTime", "--all", code=2)
-    endpoint = remote._Api._endpoint
-    monkeypatch.setattr(remote._Api, "_endpoint", lambda api, _: endpoint(api, "b1"))
+    endpoint = bookie_api.BookieApi._endpoint
+    monkeypatch.setattr(bookie_api.BookieApi, "_endpoint", lambda api, _: endpoint(api, "b1"))
     assert "this is bookie b1, not b2" in (await command(*change, "--all", code=1)).stderr
     assert not b1.bookie.settings.changed

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from bookkeeper.autorecovery.diagnosis import Findings, Registration, Verdict, Witness, judge, look_into
+from bookkeeper.autorecovery.diagnosis import Findings, Registration, Verdict, Witness, collect_findings, judge
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.client.reads.replicas import CopyStatus
 from bookkeeper.errors import NoSuchLedgerOnMetadataError
@@ -21,7 +21,7 @@ async def test_what_bookies_say_is_told_and_judged() -> None:
         client = await cluster.connect(readEntryTimeoutSec=1)
 
         async def ask(client: BookKeeper, ledger_id: int, entry_id: int | None = None) -> tuple[Findings, Verdict]:
-            findings = await look_into(cluster.driver, client, ledger_id, entry_id)
+            findings = await collect_findings(cluster.driver, client, ledger_id, entry_id)
             return findings, judge(findings)
 
         writer = await client.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=3, password=b"p")

@@ -45,7 +45,9 @@ async def ledger_on(cluster, *bookies, count=5):
 
 async def new_run(cluster, *drain, config=CONFIG, rate=0):
     client = await cluster.connect()
-    return Rebalancer(config, client._driver._driver, client, Goal(drain=[each.id for each in drain], rate=rate))
+    return Rebalancer(
+        config, client.context.driver.unwrapped, client, Goal(drain=[each.id for each in drain], rate=rate)
+    )
 
 
 async def members(cluster, ledger):

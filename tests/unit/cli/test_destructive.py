@@ -65,6 +65,7 @@ def test_a_cluster_replaced_during_the_prompt_is_kept(conf, line, monkeypatch):
         add_ledger(conf)
         return "y"
 
+    add_ledger(conf)
     monkeypatch.setattr("builtins.input", confirm)
     monkeypatch.setattr("typer.confirm", confirm)
     done = run(conf, line)

@@ -1,15 +1,12 @@
-"""The way from the HTTP API to the cluster: a driver and a client, in a session of their own.
-
-It is opened by the first request that needs it: most bookies are only asked for metrics.
-"""
+"""Connects the HTTP API to the cluster on first use, because most bookies are only ever asked for metrics."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
 
-from ...autorecovery.daemon import connected, repair_with
-from ...autorecovery.repair import Repair
+from ...administration import Admin
+from ...autorecovery.daemon import connected
 from ...client.client import BookKeeper
 from ...config import ServerConfiguration
 from ...metadata.api import MetadataDriver
@@ -17,34 +14,27 @@ from ...runtime import Runtime
 
 
 class Access:
-    """Until `close`."""
+    """Holds an `Admin` with its own metadata session, from the first call of `admin` until `close`."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration) -> None:
         self._runtime = runtime
         self._config = config
         self._held = AsyncExitStack()
         self._opening = asyncio.Lock()
-        self._found: tuple[MetadataDriver, BookKeeper] | None = None
+        self._admin: Admin | None = None
+
+    async def admin(self) -> Admin:
+        """Return the shared `Admin`, connecting if necessary. Raises `MetadataStoreError`."""
+        async with self._opening:
+            if self._admin is None:
+                _, client = await self._held.enter_async_context(connected(self._runtime, self._config))
+                self._admin = Admin(client, config=self._config)
+            return self._admin
 
     async def open(self) -> tuple[MetadataDriver, BookKeeper]:
-        """Both are this object's. Raises `MetadataError`, `BKError`."""
-        async with self._opening:
-            if self._found is None:
-                self._found = await self._held.enter_async_context(connected(self._runtime, self._config))
-            return self._found
-
-    async def driver(self) -> MetadataDriver:
-        """Raises `MetadataError`, `BKError`."""
-        return (await self.open())[0]
-
-    async def client(self) -> BookKeeper:
-        """Raises `MetadataError`, `BKError`."""
-        return (await self.open())[1]
-
-    async def repair(self) -> Repair:
-        """Repair by the settings of this process. Raises `MetadataError`, `BKError`."""
-        driver, client = await self.open()
-        return repair_with(self._runtime, self._config, driver, client)
+        """Return the driver and the client of the shared `Admin`."""
+        client = (await self.admin()).client
+        return client.context.driver.unwrapped, client
 
     async def close(self) -> None:
         await self._held.aclose()

@@ -1,4 +1,4 @@
-"""`/api/v1/bookie/gc...`: garbage collection and compaction by hand (spec autorecovery-admin §9.2)."""
+"""The endpoints that trigger and suspend garbage collection and compaction (spec autorecovery-admin §9.2)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ ONLY_INDEX = text(
 
 
 class CollectionEndpoints:
-    """Those of one bookie's garbage collector."""
+    """Serves the endpoints that control the garbage collector of this process's bookie."""
 
     def __init__(self, bookie: Bookie, when_ready: Callable[[Handler], Handler]) -> None:
         self._bookie = bookie
         self._when_ready = when_ready
 
     def handlers(self) -> Mapping[str, Handler]:
-        """By path."""
+        """Return the request handlers by URL path."""
         root = "/api/v1/bookie"
         found = {
             f"{root}/gc": self.collect,
@@ -55,7 +55,7 @@ class CollectionEndpoints:
         return as_json(f"Triggered GC on BookieServer: {self._bookie.bookie_id}")
 
     async def details(self, request: Request) -> Reply:
-        """One collector serves all directories: each has the same numbers, but for its index."""
+        """Report the collector's statistics once per directory, as Java does. One collector serves them all."""
         if request.method != "GET":
             return text("Only support GET method to retrieve GC details.", 404)
         collector = self._collector

@@ -1,4 +1,4 @@
-"""`/api/v1/ledger/...`: which ledgers there are, and what is in them (spec autorecovery-admin §9.2, §9.3)."""
+"""The `/api/v1/ledger/` endpoints, which list, read and delete ledgers (spec autorecovery-admin §9.2, §9.3)."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from typing import Any
 
 from ...metadata.formats.ledger import serialize
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.walking import records
 from ...types import LedgerState
 from ...web.messages import Handler, Reply, Request, as_json, text
 from .access import Access
 
-LEDGERS_A_PAGE = 100
-ENTRIES_A_PAGE = 1000
+LEDGERS_PER_PAGE = 100
+ENTRIES_PER_PAGE = 1000
 
 NOT_GET = text("Not found method. Should be GET method", 404)
 
 
 def described(record: LedgerMetadata) -> dict[str, Any]:
-    """Java's object of a ledger, without its password."""
+    """Convert ledger metadata to the JSON object of Java's HTTP API, without the password."""
     closed = record.state is LedgerState.CLOSED
     return {
         "ledgerId": record.ledger_id,
@@ -47,18 +46,18 @@ def described(record: LedgerMetadata) -> dict[str, Any]:
 
 
 def _serialized(record: LedgerMetadata) -> str:
-    """The stored form, with an empty password."""
+    """Return ledger metadata in its stored format, with the password removed."""
     return serialize(replace(record, password=b"") if record.password else record).decode("utf-8", "replace")
 
 
 class LedgerEndpoints:
-    """Those of ledgers."""
+    """Serves the endpoints that list, read and delete ledgers."""
 
     def __init__(self, access: Access) -> None:
         self._access = access
 
     def handlers(self) -> Mapping[str, Handler]:
-        """By path."""
+        """Return the request handlers by URL path."""
         return {
             "/api/v1/ledger/delete": self.delete,
             "/api/v1/ledger/list": self.list,
@@ -72,42 +71,41 @@ class LedgerEndpoints:
         if "ledger_id" not in request.parameters:
             return text("Not ledger found. Should provide ledger_id=<id>", 404)
         ledger_id = request.integer("ledger_id")
-        await (await self._access.client()).delete_ledger(ledger_id)
+        await (await self._access.admin()).client.delete_ledger(ledger_id)
         return as_json(f"Deleted ledger: {ledger_id}")
 
     async def list(self, request: Request) -> Reply:
         if request.method != "GET":
             return NOT_GET
-        driver = await self._access.driver()
         if not request.flag("print_metadata"):
-            found = [str(ledger_id) async for bucket in driver.ledgers.ranges() for ledger_id in bucket.ids]
+            found = [str(each.ledger_id) async for each in (await self._access.admin()).ledgers.scan()]
             return as_json(dict.fromkeys(found))
         page = request.integer("page", -1, minimum=-1)
         decoded = request.flag("decode_meta")
         shown = {}
-        async with aclosing(self._of_page(page)) as ledgers:
+        async with aclosing(self._page(page)) as ledgers:
             async for record in ledgers:
                 value = described(record) if decoded else _serialized(record)
                 shown[str(record.ledger_id)] = value
         return as_json(shown)
 
-    async def _of_page(self, page: int) -> AsyncGenerator[LedgerMetadata, None]:
-        """All of them without a page. The first page is one short, as Java's."""
+    async def _page(self, page: int) -> AsyncGenerator[LedgerMetadata, None]:
+        """Yield one page of ledgers, or all if `page` is not positive. As in Java, page 1 is one ledger short."""
         number = 0
-        async with aclosing(records((await self._access.driver()).ledgers)) as found:
-            async for _, record in found:
+        async with aclosing((await self._access.admin()).ledgers.scan(metadata=True)) as found:
+            async for each in found:
                 number += 1
-                if page > 0 and number >= page * LEDGERS_A_PAGE:
+                if page > 0 and number >= page * LEDGERS_PER_PAGE:
                     return
-                wanted = page <= 0 or number >= (page - 1) * LEDGERS_A_PAGE
-                if wanted and isinstance(record, LedgerMetadata):
-                    yield record
+                wanted = page <= 0 or number >= (page - 1) * LEDGERS_PER_PAGE
+                if wanted and each.metadata is not None:
+                    yield each.metadata
 
     async def metadata(self, request: Request) -> Reply:
         if request.method != "GET" or "ledger_id" not in request.parameters:
             return NOT_GET
         ledger_id = request.integer("ledger_id")
-        record = (await (await self._access.driver()).ledgers.read(ledger_id)).value
+        record = await (await self._access.admin()).ledgers.metadata(ledger_id)
         return as_json({str(ledger_id): described(record)})
 
     async def read(self, request: Request) -> Reply:
@@ -122,12 +120,12 @@ class LedgerEndpoints:
                 f"parameter for start_entry_id: {shown[0]} and end_entry_id: {shown[1]} conflict with page={page}", 500
             )
         found = {}
-        client = await self._access.client()
+        client = (await self._access.admin()).client
         async with client.open_ledger_as_admin(request.integer("ledger_id")) as reader:
             last = reader.last_add_confirmed
             if page > 0:
                 found["Entries for page: "] = str(page)
-                start, end = (page - 1) * ENTRIES_A_PAGE, page * ENTRIES_A_PAGE - 1
+                start, end = (page - 1) * ENTRIES_PER_PAGE, page * ENTRIES_PER_PAGE - 1
             end = min(end, last) if end >= 0 else last
             if start <= end:
                 async with aclosing(reader.entries(start, end)) as entries:

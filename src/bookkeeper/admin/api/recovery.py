@@ -1,7 +1,7 @@
-"""`/api/v1/autorecovery/...`: repair, its switches and its auditor (spec autorecovery-admin §9.2).
+"""The `/api/v1/autorecovery/` endpoints, which control repair (spec autorecovery-admin §9.2).
 
-`recover` and `decommission` take long: the answer only says that the work was taken. It is done one after another, at
-most `MOST_WAITING` wait, and what comes of it is in the log.
+Recovering or decommissioning a bookie takes long, so the response only confirms that the job was queued. Jobs run one
+at a time, and their results are logged.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
-from ...autorecovery.manual import Recovery, decommission, ledgers_of, remove_cookie, trigger_audit
-from ...errors import AlreadyDisabled, AlreadyEnabled, BookKeeperError, ConfigurationError, NotInitialized
+from ...administration import LedgerOutcome, Progress
+from ...administration.repair import Repairs
+from ...errors import BookKeeperError, ConfigurationError, NotInitialized
 from ...runtime import Runtime, TaskScope
 from ...types import BookieId, parse_bookie_id
 from ...web.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
@@ -22,7 +22,7 @@ from .ledgers import NOT_GET
 
 log = logging.getLogger(__name__)
 
-MOST_WAITING = 100
+MAX_QUEUED_JOBS = 100
 
 NOT_PUT = text("Not found method. Should be PUT method", 404)
 
@@ -30,7 +30,7 @@ Job = Callable[[], Awaitable[None]]
 
 
 def _bookie(value: object) -> BookieId:
-    """Raises `BadBodyError`."""
+    """Parse a bookie id from a request body. Raises `BadBodyError`."""
     if not isinstance(value, str):
         raise BadBodyError("a bookie id must be a string")
     try:
@@ -40,20 +40,20 @@ def _bookie(value: object) -> BookieId:
 
 
 class Background:
-    """Long work, one after another."""
+    """A bounded queue of long jobs, which run one at a time."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._scope = TaskScope(runtime, "http background")
         self._waiting: deque[tuple[str, Job]] = deque()
-        self._some = asyncio.Event()
+        self._queued = asyncio.Event()
         self._working = False
 
     def add(self, name: str, job: Job) -> bool:
-        """Do it when its turn comes; False: there is too much already."""
-        if len(self._waiting) >= MOST_WAITING:
+        """Queue a job. Returns False if the queue is full."""
+        if len(self._waiting) >= MAX_QUEUED_JOBS:
             return False
         self._waiting.append((name, job))
-        self._some.set()
+        self._queued.set()
         if not self._working:
             self._working = True
             self._scope.spawn(self._run(), name="work")
@@ -71,23 +71,23 @@ class Background:
                     log.error("%s failed: %s", name, error)
                 except Exception:
                     log.exception("%s failed", name)
-            self._some.clear()
-            await self._some.wait()
+            self._queued.clear()
+            await self._queued.wait()
 
     async def close(self) -> None:
-        """What is not done by now is not done. Idempotent."""
+        """Cancel the running job and drop the queued ones. Idempotent."""
         await self._scope.close()
 
 
 class RecoveryEndpoints:
-    """Those of autorecovery."""
+    """Serves the endpoints that pause repair, trigger audits, and recover or decommission bookies."""
 
     def __init__(self, access: Access, background: Background) -> None:
         self._access = access
         self._background = background
 
     def handlers(self) -> Mapping[str, Handler]:
-        """By path."""
+        """Return the request handlers by URL path."""
         root = "/api/v1/autorecovery"
         return {
             f"{root}/status": self.status,
@@ -99,18 +99,18 @@ class RecoveryEndpoints:
             f"{root}/lost_bookie_recovery_delay": self.delay,
         }
 
+    async def _repair(self) -> Repairs:
+        return (await self._access.admin()).repair
+
     async def status(self, request: Request) -> Reply:
-        marks = (await self._access.driver()).underreplication
+        repair = await self._repair()
         if request.method == "PUT":
             if "enabled" not in request.parameters:
                 return text(f"Param 'enabled' not found in {dict(request.parameters)}", 400)
-            try:
-                await (marks.enable() if truth(request.parameters["enabled"], default=True) else marks.disable())
-            except (AlreadyEnabled, AlreadyDisabled):
-                log.debug("autorecovery is already in the requested state")
+            await (repair.resume() if truth(request.parameters["enabled"], default=True) else repair.pause())
         elif request.method != "GET":
             return text("Not found method. Should be GET or PUT method", 404)
-        return as_json({"enabled": await marks.is_enabled()})
+        return as_json({"enabled": not await repair.is_paused()})
 
     async def recover(self, request: Request) -> Reply:
         if not request.body or request.method not in ("PUT", "GET"):
@@ -135,17 +135,14 @@ class RecoveryEndpoints:
         )
 
     async def _recover(self, source: BookieId, delete_cookie: bool) -> None:
-        driver, client = await self._access.open()
-        recovery = Recovery(client, await self._access.repair(), [source], skip_open=False, dry_run=False)
-        failed = 0
-        async for outcome in recovery.recover_all(record.ledger_id async for record in ledgers_of(driver, [source])):
+        def log_failure(outcome: LedgerOutcome) -> None:
             if outcome.error:
-                failed += 1
                 log.error("recovery of %s: ledger %d: %s", source, outcome.ledger_id, outcome.error)
-        if failed:
+
+        repair = await self._repair()
+        outcomes = await repair.recover([source], delete_cookies=delete_cookie, missing_ok=True, on_ledger=log_failure)
+        if failed := sum(bool(outcome.error) for outcome in outcomes):
             raise BookKeeperError(f"{failed} ledgers could not be recovered")
-        if delete_cookie:
-            await remove_cookie(driver, source)
 
     async def decommission(self, request: Request) -> Reply:
         if not request.body:
@@ -161,56 +158,49 @@ class RecoveryEndpoints:
         return self._begin(f"decommission of {source}", lambda: self._decommission(source, delete), done)
 
     async def _decommission(self, source: BookieId, delete_cookie: bool) -> None:
-        driver = await self._access.driver()
+        def report(now: Progress) -> None:
+            if now.warning:
+                log.warning("decommission of %s: %s", source, now.warning)
+            else:
+                log.info("decommission of %s: %d ledgers are left; %s", source, (now.total or 0) - now.done, now.detail)
 
-        def waits(left: int, seconds: float) -> None:
-            log.info("decommission of %s: %d ledgers are left; next check in %.0f s", source, left, seconds)
+        bookies = (await self._access.admin()).bookies
+        await bookies.decommission(source, delete_cookie=delete_cookie, missing_ok=True, progress=report)
 
-        def blocked(ledger_id: int, reason: str) -> None:
-            log.warning("decommission of %s: ledger %d is blocked: %s", source, ledger_id, reason)
-
-        await decommission(driver, await self._access.repair(), source, waits, blocked)
-        if delete_cookie:
-            await remove_cookie(driver, source)
-
-    def _begin(self, name: str, job: Job, answer: str) -> Reply:
-        return text(answer) if self._background.add(name, job) else text("too many jobs are queued; retry later", 503)
+    def _begin(self, name: str, job: Job, response: str) -> Reply:
+        return text(response) if self._background.add(name, job) else text("too many jobs are queued; retry later", 503)
 
     async def marked(self, request: Request) -> Reply:
         if request.method != "GET":
             return NOT_GET
         missing, excluding = (request.parameters.get(name) for name in ("missingreplica", "excludingmissingreplica"))
-
-        def wanted(replicas: Any) -> bool:
-            return (not missing or missing in replicas) and (not excluding or excluding not in replicas)
-
-        marks = [mark async for mark in (await self._access.driver()).underreplication.list(wanted)]
+        marks = await (await self._repair()).under_replicated(missing=missing, excluding=excluding, workers=False)
         if not marks:
             return text("No under replicated ledgers found", 404)
         if "printmissingreplica" in request.parameters:
-            return as_json({str(mark.ledger_id): list(mark.replicas) for mark in marks})
+            return as_json({str(mark.ledger_id): list(mark.missing) for mark in marks})
         return as_json([mark.ledger_id for mark in marks])
 
     async def auditor(self, request: Request) -> Reply:
         if request.method != "GET":
             return NOT_GET
-        found = await (await self._access.driver()).auditor.current()
+        found = await (await self._repair()).auditor()
         return text("No auditor elected", 404) if found is None else text(f"Auditor: {found}")
 
     async def trigger(self, request: Request) -> Reply:
         if request.method != "PUT":
             return NOT_PUT
         try:
-            await trigger_audit(await self._access.driver())
+            await (await self._repair()).audit()
         except BookKeeperError as error:
             return text(f"Exception when do operation.{error}", 404)
         return text("Success trigger audit.")
 
     async def delay(self, request: Request) -> Reply:
-        marks = (await self._access.driver()).underreplication
+        repair = await self._repair()
         if request.method == "GET":
             try:
-                return text(f"lostBookieRecoveryDelay value: {await marks.get_lost_bookie_recovery_delay()}")
+                return text(f"lostBookieRecoveryDelay value: {await repair.delay()}")
             except NotInitialized as error:
                 return text(f"Exception when do operation.{error}", 404)
         if request.method != "PUT":
@@ -223,5 +213,5 @@ class RecoveryEndpoints:
         seconds = asked["delay_seconds"]
         if isinstance(seconds, bool) or not isinstance(seconds, int) or not 0 <= seconds < 2**31:
             raise BadBodyError(f"delay_seconds must be an integer from 0 to {2**31 - 1}")
-        await marks.set_lost_bookie_recovery_delay(seconds)
+        await repair.set_delay(seconds)
         return text(f"Success set lostBookieRecoveryDelay to {seconds}")

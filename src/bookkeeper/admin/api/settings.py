@@ -14,15 +14,17 @@ MAX_KEYS = 100
 
 
 class SettingsEndpoint:
+    """Serves the endpoint that shows and changes the settings of this process."""
+
     def __init__(self, settings: LiveSettings, when_ready: Callable[[Handler], Handler] = lambda same: same) -> None:
         """`when_ready` refuses changes until the components that check them exist."""
         self._settings = settings
         self._change = when_ready(self._put)
 
     def handlers(self) -> Mapping[str, Handler]:
-        return {PATH: self._answer}
+        return {PATH: self._handle}
 
-    async def _answer(self, request: Request) -> Reply:
+    async def _handle(self, request: Request) -> Reply:
         if request.method == "GET":
             level = {key: value for key, value in self._settings.changed.items() if key == LOG_LEVEL}
             return as_json(self._settings.current.changed_settings() | level)

@@ -1,4 +1,4 @@
-"""`/api/v1/bookie/...` of the bookie in this process: its state, its mode, its files (spec autorecovery-admin §9.2)."""
+"""The endpoints for the state, mode and files of the bookie in this process (spec autorecovery-admin §9.2)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from ...config import ServerConfiguration
 from ...errors import BookKeeperError
 from ...runtime import Runtime
 from ...web.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
-from ..sanity import try_bookie
 from .access import Access
 from .ledgers import NOT_GET
 
@@ -23,7 +22,7 @@ KINDS = {"journal": "journal files", "entrylog": "entrylog files", "index": "ind
 
 
 class ThisBookieEndpoints:
-    """Those of one bookie. Before it serves they answer 503."""
+    """Serves the endpoints of this process's bookie. They respond with 503 until it has started."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, bookie: Bookie, access: Access) -> None:
         self._config = config
@@ -33,7 +32,7 @@ class ThisBookieEndpoints:
         self._disk = runtime.workers("http files")
 
     def handlers(self) -> Mapping[str, Handler]:
-        """By path."""
+        """Return the request handlers by URL path."""
         root = "/api/v1/bookie"
         serving = {
             f"{root}/info": self.space,
@@ -47,7 +46,7 @@ class ThisBookieEndpoints:
         return {f"{root}/is_ready": self.ready, **{path: self.when_ready(each) for path, each in serving.items()}}
 
     def when_ready(self, handler: Handler) -> Handler:
-        """The same, once the bookie serves."""
+        """Wrap a handler so that it responds with 503 until the bookie has started."""
 
         async def guarded(request: Request) -> Reply:
             return await handler(request) if self._bookie.serving else NOT_READY
@@ -86,7 +85,7 @@ class ThisBookieEndpoints:
         )
 
     async def mode(self, request: Request) -> Reply:
-        """Read-only by hand, and back."""
+        """Report whether the bookie is read-only, or switch it between read-only and writable."""
         state = self._bookie.state
         if request.method == "PUT":
             asked = request.json_object()
@@ -111,8 +110,7 @@ class ThisBookieEndpoints:
         passed = False
         if not self._bookie.state.read_only:
             try:
-                driver, client = await self._access.open()
-                await try_bookie(driver, client, self._bookie.bookie_id)
+                await (await self._access.admin()).bookies.test(self._bookie.bookie_id)
                 passed = True
             except BookKeeperError as error:
                 log.warning("the sanity test failed: %s", error)
@@ -144,12 +142,12 @@ class ThisBookieEndpoints:
         )
 
     async def _named(self, roots: tuple[str, ...], suffix: str) -> list[str]:
-        """The files with this end of the name."""
+        """List the files in these bookie directories whose names end with `suffix`."""
         found = [name for root in roots for name in await self._disk.submit(self._files.listdir, current(root))]
         return sorted(name for name in found if name.endswith(suffix))
 
     async def expand(self, request: Request) -> Reply:
-        """Directories are part of what a bookie starts with."""
+        """Refuse to expand the storage, because a running bookie cannot add directories."""
         if request.method != "PUT":
             return text("Not found method. Should be PUT method", 404)
         return text(

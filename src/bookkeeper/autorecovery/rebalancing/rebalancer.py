@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from ...client.client import BookKeeper
 from ...config import ServerConfiguration
-from ...errors import BKError, BookKeeperError, IllegalOpError, MetadataError, ReadError
+from ...errors import BKError, BookieNotFoundError, BookKeeperError, IllegalOpError, MetadataError, ReadError
 from ...metadata.api import MetadataDriver
 from ...metadata.rebalance_status import RebalanceStatus, status_path
 from ...metadata.restores import RestoreRecords
@@ -86,14 +86,14 @@ class Rebalancer:
         self.status = RebalanceStatus(runtime.hostname(), drain=[*goal.drain])
 
     async def plan(self, *, resume: bool = False) -> Plan:
-        """Only plan the moves. Raises `IllegalOpError` if a bookie to drain is down; `BKError`, `MetadataError`."""
+        """Only plan the moves. Raises `BookieNotFoundError` if a bookie to drain is down, or `BKError`."""
         excluded = {each: error for each, error in self.failed.items() if self._attempts[each] >= MAX_ATTEMPTS}
         inventory = await read_inventory(self._driver, self._client, self._config.diskUsageWarnThreshold, excluded)
         for bookie in self._goal.drain:
             if bookie not in inventory.bookies:
-                raise IllegalOpError(
+                raise BookieNotFoundError(
                     f"{bookie} is not a running bookie of this cluster, or does not respond: check `bookkeeper bookies "
-                    "list`. For a stopped bookie, use `bookkeeper shell decommissionbookie`"
+                    "list`. For a stopped bookie, use `bookkeeper bookies decommission`"
                 )
         inventory.failed_targets = self._failed_targets
         placement = self._client.context.placement
@@ -107,7 +107,7 @@ class Rebalancer:
         """Move replicas, and return the last plan, whose moves are those left undone. May be cancelled at any point.
 
         `planned` receives the first plan before anything moves, and `progress` is called every second. Raises as
-        `plan`; `IllegalOpError` also while another process rebalances, and after a restore of the metadata store.
+        `plan`; `IllegalOpError` while another process rebalances, and after a restore of the metadata store.
         """
         try:
             await self._lock()

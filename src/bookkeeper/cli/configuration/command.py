@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from .. import remote
 from ..options import JsonOption
 from ..output import (
     EXIT_ERROR,
@@ -21,6 +20,7 @@ from ..output import (
     print_table,
 )
 from ..settings import ConfOption, Sources
+from . import remote
 from .report import Report, examine
 
 app = typer.Typer(no_args_is_help=True, help="Check a bookie's settings, or change them while it runs.")

@@ -9,6 +9,7 @@ from typing import Any
 
 import typer
 
+from .. import recovery, why
 from . import (
     autorecovery,
     bookie_ids,
@@ -19,9 +20,7 @@ from . import (
     index,
     journals,
     ledgers,
-    recovery,
     sanity,
-    why,
 )
 from .offline import checks, disks, engines, expansion, formatting, listing, rebuild_index, repair_cookie, update_cookie
 

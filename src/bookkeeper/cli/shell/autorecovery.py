@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from ...autorecovery import manual
-from ...errors import AlreadyDisabled, AlreadyEnabled
-from ...metadata.api import CheckKind, UnderreplicatedLedger
+from ...administration import Admin, CheckKind
 from ..options import JsonOption, duration_option, grouped
 from ..output import EXIT_USAGE, console, fail, print_json, print_line
-from ..session import Session, run_on_cluster
+from ..session import administer
 from ..settings import ClusterOptions
-
-CHECK_LONG_AGO_MS = 21 * 24 * 3600 * 1000
-"""How far back `forceauditchecks` puts the last check."""
 
 
 @grouped
@@ -45,43 +40,27 @@ def listunderreplicated(
     as_json: JsonOption = False,
 ) -> None:
     """List under-replicated ledgers."""
-
-    def wanted(replicas: Any) -> bool:
-        return (not missing or missing in replicas) and (not excluding or excluding not in replicas)
-
-    async def work(session: Session) -> list[tuple[UnderreplicatedLedger, str | None]]:
-        marks = session.driver.underreplication
-        return [(mark, await marks.lock_owner(mark.ledger_id)) async for mark in marks.list(wanted)]
-
-    rows = run_on_cluster(cluster, work)
+    marks = administer(cluster, lambda admin: admin.repair.under_replicated(missing=missing, excluding=excluding))
     if as_json:
-        print_json([_as_json(mark, worker) for mark, worker in rows])
+        print_json(
+            [{"ledger": m.ledger_id, "missing": m.missing, "ctime": m.created_ms, "worker": m.worker} for m in marks]
+        )
         return
-    for mark, worker in [] if only_count else rows:
-        _print_mark(mark, worker if print_worker else None, print_missing)
-    console.print(f"Under replicated ledger count: {len(rows)}")
-
-
-def _as_json(mark: UnderreplicatedLedger, worker: str | None) -> dict[str, object]:
-    ctime = mark.ctime if mark.ctime >= 0 else None
-    return {"ledger": mark.ledger_id, "missing": list(mark.replicas), "ctime": ctime, "worker": worker}
-
-
-def _print_mark(mark: UnderreplicatedLedger, worker: str | None, with_missing: bool) -> None:
-    console.print(str(mark.ledger_id))
-    if mark.ctime >= 0:
-        typer.echo(f"\tCtime : {mark.ctime}")
-    for replica in mark.replicas if with_missing else ():
-        typer.echo(f"\tMissingReplica : {replica}")
-    if worker is not None:
-        typer.echo(f"\tReplicationWorkerId : {worker}")
+    for mark in [] if only_count else marks:
+        console.print(str(mark.ledger_id))
+        if mark.created_ms is not None:
+            typer.echo(f"\tCtime : {mark.created_ms}")
+        for replica in mark.missing if print_missing else ():
+            typer.echo(f"\tMissingReplica : {replica}")
+        if print_worker and mark.worker is not None:
+            typer.echo(f"\tReplicationWorkerId : {mark.worker}")
+    console.print(f"Under replicated ledger count: {len(marks)}")
 
 
 @grouped
 def whoisauditor(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print the elected auditor."""
-
-    found = run_on_cluster(cluster, lambda session: session.driver.auditor.current())
+    found = administer(cluster, lambda admin: admin.repair.auditor())
     if as_json:
         print_json({"auditor": found})
     else:
@@ -97,24 +76,15 @@ def autorecovery(
 ) -> None:
     """Enable or disable autorecovery for the whole cluster. Without options, print its state."""
 
-    async def change(session: Session) -> tuple[bool, str]:
-        marks = session.driver.underreplication
-        if enable:
-            try:
-                await marks.enable()
-            except AlreadyEnabled:
-                return True, "Autorecovery already enabled. Doing nothing"
-            return True, "Enabling autorecovery"
-        if disable:
-            try:
-                await marks.disable()
-            except AlreadyDisabled:
-                return False, "Autorecovery already disabled. Doing nothing"
-            return False, "Disabling autorecovery"
-        enabled = await marks.is_enabled()
-        return enabled, f"Autorecovery is {'enabled' if enabled else 'disabled'}."
+    async def change(admin: Admin) -> tuple[bool, str]:
+        if not (enable or disable):
+            paused = await admin.repair.is_paused()
+            return not paused, f"Autorecovery is {'disabled' if paused else 'enabled'}."
+        if await (admin.repair.resume() if enable else admin.repair.pause()):
+            return enable, f"{'Enabling' if enable else 'Disabling'} autorecovery"
+        return enable, f"Autorecovery already {'enabled' if enable else 'disabled'}. Doing nothing"
 
-    enabled, text = run_on_cluster(cluster, change)
+    enabled, text = administer(cluster, change)
     if as_json:
         print_json({"enabled": enabled})
     else:
@@ -124,13 +94,8 @@ def autorecovery(
 @grouped
 def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """List the ledgers that are being re-replicated, with their workers."""
-
-    async def work(session: Session) -> list[tuple[int, str]]:
-        marks = session.driver.underreplication
-        owners = [(mark.ledger_id, await marks.lock_owner(mark.ledger_id)) async for mark in marks.list()]
-        return [(ledger_id, owner) for ledger_id, owner in owners if owner is not None]
-
-    rows = run_on_cluster(cluster, work)
+    marks = administer(cluster, lambda admin: admin.repair.under_replicated())
+    rows = [(mark.ledger_id, mark.worker) for mark in marks if mark.worker is not None]
     if as_json:
         print_json([{"ledger": ledger_id, "worker": owner} for ledger_id, owner in rows])
         return
@@ -156,15 +121,9 @@ def lostbookierecoverydelay(
     """
     if get == (seconds is not None):
         fail("specify exactly one of --get and --set SECONDS", EXIT_USAGE)
-
-    async def change(session: Session) -> int:
-        marks = session.driver.underreplication
-        if seconds is None:
-            return await marks.get_lost_bookie_recovery_delay()
-        await marks.set_lost_bookie_recovery_delay(seconds)
-        return seconds
-
-    found = run_on_cluster(cluster, change)
+    if seconds is not None:
+        administer(cluster, lambda admin: admin.repair.set_delay(seconds))
+    found = administer(cluster, lambda admin: admin.repair.delay()) if get else seconds
     if as_json:
         print_json({"lostBookieRecoveryDelay": found})
     elif get:
@@ -176,7 +135,7 @@ def lostbookierecoverydelay(
 @grouped
 def triggeraudit(cluster: ClusterOptions) -> None:
     """Trigger an immediate audit for lost bookies."""
-    run_on_cluster(cluster, lambda session: manual.trigger_audit(session.driver))
+    administer(cluster, lambda admin: admin.repair.audit())
 
 
 @grouped
@@ -200,17 +159,10 @@ def forceauditchecks(
         CheckKind.PLACEMENT_POLICY: ("PlacementPolicyCheckCTime", placement),
         CheckKind.REPLICAS: ("ReplicasCheckCTime", replicas),
     }
-    if not any(wanted for _, wanted in chosen.values()):
+    kinds = [kind for kind, (_, wanted) in chosen.items() if wanted]
+    if not kinds:
         fail("specify at least one of -calc, -ppc and -rc", EXIT_USAGE)
-
-    async def change(session: Session) -> int:
-        long_ago = session.runtime.wall_ms() - CHECK_LONG_AGO_MS
-        for kind, (_, wanted) in chosen.items():
-            if wanted:
-                await session.driver.underreplication.set_check_time(kind, long_ago)
-        return long_ago
-
-    long_ago = run_on_cluster(cluster, change)
+    long_ago = administer(cluster, lambda admin: admin.low_level.force_checks(kinds))
     for name, wanted in chosen.values():
         if wanted:
             console.print(f"Resetting {name} to : {long_ago}")

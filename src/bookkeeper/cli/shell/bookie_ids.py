@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated
 
 import typer
 
-from ...autorecovery.renames import Renamed, Renaming
+from ...administration import BookieState, Progress, Renamed
 from ...bookie.node.identity import identify
-from ...errors import ConfigurationError, IllegalOpError
-from ...metadata.api import Mode
-from ...runtime import Runtime
-from ...runtime.waiting.rate_limit import RateLimit
-from ...types import BookieId, parse_bookie_id
-from ..options import JsonOption, duration_option, grouped
+from ...errors import IllegalOpError
+from ...types import BookieId
+from ..options import JsonOption, bookie_ids, duration_option, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, confirm_on_terminal, console, fail, print_error, print_json, print_notice
-from ..session import Session, run_on_cluster
+from ..session import Session, announce, run_on_cluster
 from ..settings import ClusterOptions
-from ..target import announce
-from .offline.bookie import check_cluster
+from .offline.bookie import open_bookie
 
 
 @dataclass(frozen=True)
@@ -105,8 +102,8 @@ def updateledgers(
         fail(f"Expects configuration {wanted} as the option value passed is '{kind}'", EXIT_USAGE)
 
     async def ids(session: Session) -> Ids:
-        await check_cluster(session.runtime, config, session.driver)
-        new = (await identify(session.runtime, config)).bookie_id
+        async with open_bookie(session.runtime, config) as bookie:  # checks that its files belong to this cluster
+            new = bookie.identity.bookie_id
         before = config.model_copy(update={"useHostNameAsBookieID": not by_name})
         return (await identify(session.runtime, before)).bookie_id, new
 
@@ -126,14 +123,11 @@ def update_bookie_in_ledger(
 
     No entries are copied: use this only for a renamed bookie that kept its data. For a lost bookie, use `recover`.
     """
-    try:
-        old, new = parse_bookie_id(source), parse_bookie_id(destination)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
+    old, new = bookie_ids([source, destination])
 
     async def ids(session: Session) -> Ids:
-        for mode in Mode:
-            if old in (await session.driver.discovery.list(mode)).value:
+        for state in BookieState.WRITABLE, BookieState.READ_ONLY:
+            if old in await session.admin.bookies.ids(state):
                 raise IllegalOpError(f"Source bookie {old} can't be active")
         return old, new
 
@@ -154,37 +148,35 @@ def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], 
     async def work(session: Session) -> Renamed:
         if await find(session) != (old, new):
             raise IllegalOpError("the bookie's address changed while this command ran; nothing was changed")
-        reads = pace.reads or 5 * pace.per_second
-        rate = RateLimit(session.runtime, pace.per_second)
-        renaming = Renaming(session.driver, old, new, pace=rate, at_once=reads, dry_run=pace.dry_run)
-        return await renaming.run(
-            pace.limit, _Progress(session.runtime, pace.every) if pace.verbose == "true" else lambda _report: None
+        return await session.admin.low_level.rename_bookie(
+            old,
+            new,
+            updates_per_second=pace.per_second,
+            concurrent_reads=pace.reads or 5 * pace.per_second,
+            limit=pace.limit,
+            dry_run=pace.dry_run,
+            progress=_progress(pace.every if pace.verbose == "true" else math.inf),
         )
 
     report = run_on_cluster(target, work)
     if pace.as_json:
         print_json({"issued": report.issued, "updated": report.updated, "refused": sorted(report.refused)})
     else:
-        console.print(_text(report))
+        console.print(f"Number of ledgers issued={report.issued}, updated={report.updated}")
     if report.refused:
         names = ", ".join(map(str, sorted(report.refused)))
         print_error(f"skipped because an ensemble already contains both bookies: ledgers {names}")
         raise typer.Exit(EXIT_ERROR)
 
 
-def _text(report: Renamed) -> str:
-    return f"Number of ledgers issued={report.issued}, updated={report.updated}"
+def _progress(every: float) -> Callable[[Progress], None]:
+    """Return a callback that prints the number of updated ledgers at a fixed interval."""
+    due = time.monotonic() + every
 
+    def show(now: Progress) -> None:
+        nonlocal due
+        if time.monotonic() >= due:
+            due = time.monotonic() + every
+            print_notice(f"Number of ledgers issued={now.done}, {now.detail}")
 
-class _Progress:
-    """Prints the number of updated ledgers at a fixed interval."""
-
-    def __init__(self, runtime: Runtime, every: float) -> None:
-        self._runtime = runtime
-        self._every = every
-        self._next = runtime.now() + every
-
-    def __call__(self, report: Renamed) -> None:
-        if self._runtime.now() >= self._next:
-            self._next = self._runtime.now() + self._every
-            print_notice(_text(report))
+    return show

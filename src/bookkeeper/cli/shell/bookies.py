@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from ...admin.overview import cluster_info
-from ...admin.sizes import size_text
-from ...client.client import BookieInfo
+from ...admin.java_formats import cluster_info, size_text
+from ...administration import Admin, BookieAddress, BookieServiceInfo, BookieState
 from ...errors import MetadataError
-from ...metadata.api import BookieServiceInfo, Endpoint, MetadataDriver, Mode
-from ...runtime import Runtime
-from ...types import BookieId
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, print_notice
-from ..session import Access, Session, run_on_cluster
+from ..session import Access, administer
 from ..settings import ClusterOptions
 
 
@@ -34,15 +29,11 @@ def listbookies(
     if readwrite + readonly + every != 1:
         fail("pass exactly one of -rw, -ro and -a", EXIT_USAGE)
 
-    async def work(session: Session) -> list[BookieAddress]:
-        discovery = session.driver.discovery
-        if every:
-            found = await discovery.list_all()
-        else:
-            found = await discovery.list(Mode.WRITABLE if readwrite else Mode.READ_ONLY)
-        return [await _resolve(session.runtime, session.driver, bookie) for bookie in sorted(found.value)]
+    async def work(admin: Admin) -> list[BookieAddress]:
+        found = await admin.bookies.ids(None if every else BookieState.WRITABLE if readwrite else BookieState.READ_ONLY)
+        return [await admin.bookies.address(bookie) for bookie in found]
 
-    rows = run_on_cluster(cluster, work)
+    rows = administer(cluster, work)
     if as_json:
         print_json([{"bookie": row.bookie, "host": row.host, "port": row.port} for row in rows])
         return
@@ -51,73 +42,44 @@ def listbookies(
         return
     console.print("ReadWrite Bookies :" if readwrite else "Readonly Bookies :" if readonly else "All Bookies :")
     for row in rows:
-        print_line(str(row))
+        print_line(_text(row))
 
 
-@dataclass(frozen=True)
-class BookieAddress:
-    """A bookie's network address, which is unknown unless it is running."""
-
-    bookie: BookieId
-    host: str | None = None
-    """The host in the bookie's registration, before name resolution."""
-    port: int | None = None
-    ip: str = "UNKNOWN"
-    name: str = "UNKNOWN"
-
-    def __str__(self) -> str:
-        return f"BookieID:{self.bookie}, IP:{self.ip}, Port:{self.port or 0}, Hostname:{self.name}"
-
-
-async def _resolve(runtime: Runtime, driver: MetadataDriver, bookie: BookieId) -> BookieAddress:
-    try:
-        at = (await driver.discovery.info(bookie)).bookie_rpc()
-    except MetadataError:
-        at = None
-    if at is None:
-        return BookieAddress(bookie)
-    try:
-        address = await runtime.network.resolve(at.host)
-        named = await runtime.network.host_name(address) if address == at.host else at.host
-    except OSError:
-        return BookieAddress(bookie, at.host, at.port)
-    return BookieAddress(bookie, at.host, at.port, address, named)
+def _text(at: BookieAddress) -> str:
+    return f"BookieID:{at.bookie}, IP:{at.ip or 'UNKNOWN'}, Port:{at.port or 0}, Hostname:{at.name or 'UNKNOWN'}"
 
 
 @grouped
 def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show the free and total disk space of all running bookies."""
 
-    async def work(session: Session) -> tuple[list[BookieAddress], dict[BookieId, BookieInfo]]:
-        running = sorted(await session.client.writable_bookies() | await session.client.readonly_bookies())
-        return [
-            await _resolve(session.runtime, session.driver, bookie) for bookie in running
-        ], await session.client.bookie_info()
+    async def work(admin: Admin) -> None:
+        space = await admin.client.bookie_info()
+        free, total = sum(info.free for info in space.values()), sum(info.total for info in space.values())
+        if as_json:
+            bookies = [{"bookie": bookie, "free": info.free, "total": info.total} for bookie, info in space.items()]
+            print_json({"bookies": bookies, "free": free, "total": total})
+            return
+        console.print("Free disk space info:")
+        for bookie in sorted(await admin.client.writable_bookies() | await admin.client.readonly_bookies()):
+            if (info := space.get(bookie)) is None:
+                print_notice(f"{bookie} did not respond")
+            else:
+                address = _text(await admin.bookies.address(bookie))
+                typer.echo(f"{address}:\tFree: {size_text(info.free)}\tTotal: {size_text(info.total)}")
+        typer.echo(f"Total free disk space in the cluster:\t{size_text(free)}")
+        typer.echo(f"Total disk capacity in the cluster:\t{size_text(total)}")
 
-    addresses, space = run_on_cluster(cluster, work, Access.ADMIN)
-    free, total = sum(info.free for info in space.values()), sum(info.total for info in space.values())
-    if as_json:
-        bookies = [{"bookie": bookie, "free": info.free, "total": info.total} for bookie, info in space.items()]
-        print_json({"bookies": bookies, "free": free, "total": total})
-        return
-    console.print("Free disk space info:")
-    for address in addresses:
-        if (info := space.get(address.bookie)) is None:
-            print_notice(f"{address.bookie} did not respond")
-        else:
-            typer.echo(f"{address}:\tFree: {size_text(info.free)}\tTotal: {size_text(info.total)}")
-    typer.echo(f"Total free disk space in the cluster:\t{size_text(free)}")
-    typer.echo(f"Total disk capacity in the cluster:\t{size_text(total)}")
+    administer(cluster, work, Access.ADMIN)
 
 
 @grouped
 def clusterinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show the auditor, the replication status and the number of bookies."""
-
-    found = run_on_cluster(cluster, lambda session: cluster_info(session.driver))
+    found = administer(cluster, lambda admin: admin.cluster.status())
     if not as_json:
         console.print("--------- Cluster Info ---------")
-    print_json(found)
+    print_json(cluster_info(found))
 
 
 @grouped
@@ -128,17 +90,17 @@ def endpointinfo(
 ) -> None:
     """Show the endpoints and properties that a running bookie publishes."""
 
-    async def work(session: Session) -> BookieServiceInfo:
+    async def work(admin: Admin) -> BookieServiceInfo:
         try:
-            return await session.driver.discovery.info(BookieId(bookie))
+            return await admin.bookies.endpoints(bookie)
         except MetadataError as error:
             fail(f"cannot look up bookie {bookie}: {error}")
 
-    info = run_on_cluster(cluster, work)
+    info = administer(cluster, work)
     if as_json:
-        print_json(
-            {"bookie": bookie, "properties": dict(info.properties), "endpoints": list(map(_described, info.endpoints))}
-        )
+        names = ("id", "protocol", "host", "port", "auth", "extensions")
+        endpoints = [{name: getattr(at, name) for name in names} for at in info.endpoints]
+        print_json({"bookie": bookie, "properties": dict(info.properties), "endpoints": endpoints})
         return
     lines = [f"BookiedId: {bookie}"]
     if info.properties:
@@ -152,8 +114,3 @@ def endpointinfo(
             f"Extensions: [{', '.join(at.extensions)}]",
         ]
     print_line("\n".join(lines))
-
-
-def _described(at: Endpoint) -> dict[str, Any]:
-    names = ("id", "protocol", "host", "port")
-    return {**{name: getattr(at, name) for name in names}, "auth": list(at.auth), "extensions": list(at.extensions)}

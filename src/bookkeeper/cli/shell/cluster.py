@@ -9,9 +9,8 @@ import typer
 from ...metadata.uri import parse_service_uri
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, sure
-from ..session import Access, Session, run_on_cluster
+from ..session import Access, administer, announce
 from ..settings import ClusterOptions
-from ..target import announce
 
 NonInteractiveOption = Annotated[
     bool,
@@ -31,13 +30,7 @@ ForceFormatOption = Annotated[
 def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Create a cluster in the metadata store. Fails if one exists."""
     where = cluster.address()
-
-    async def make(session: Session) -> tuple[bool, str | None]:
-        return await session.driver.admin.init_new_cluster(), await session.driver.admin.instance_id()
-
-    made, instance_id = run_on_cluster(cluster, make, Access.NEW_STORE)
-    if not made:
-        fail(f"there is a cluster at {where} already (instance id {instance_id}); nothing was changed")
+    instance_id = administer(cluster, lambda admin: admin.cluster.create(), Access.NEW_STORE).instance_id
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
@@ -57,13 +50,7 @@ def metaformat(
     """
     where = cluster.address()
     target = announce(cluster, "all ledgers and cookies", Access.NEW_STORE)
-
-    async def format_(session: Session) -> str | None:
-        await session.driver.admin.prepare_format()
-        await session.driver.admin.format()
-        return await session.driver.admin.instance_id()
-
-    if target.exists:
+    if target.identity.exists:
         if non_interactive and not force:
             fail(f"there is a cluster at {where}: --nonInteractive formats it only with --force")
         if not non_interactive and not sure(
@@ -71,7 +58,7 @@ def metaformat(
             "This may cause data loss."
         ):
             fail("nothing was changed")
-    instance_id = run_on_cluster(target, format_)
+    instance_id = administer(target, lambda admin: admin.low_level.format(target.identity)).instance_id
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
@@ -112,8 +99,8 @@ def nukeexistingcluster(
     if root is not None and root.rstrip("/") != parse_service_uri(where).path:
         fail(f"--zkledgersrootpath {root} is not the path of {where}: nothing was changed")
     target = announce(cluster, "all metadata", Access.STORE)
-    found = target.instance_id
-    if not target.exists:
+    found = target.identity.instance_id
+    if not target.identity.exists:
         _print_nuked(where, None, f"there is no cluster at {where}", as_json)
         return
     if instance_id is not None and instance_id != found:
@@ -121,11 +108,7 @@ def nukeexistingcluster(
     certain = force or instance_id is not None
     if not certain and not sure(f"Remove the cluster at {where} (instance id {found}) with all its ledgers?"):
         fail("nothing was changed")
-    if not run_on_cluster(target, lambda session: session.driver.admin.nuke()):
-        fail(
-            f"the cluster at {where} has registered bookies or unknown nodes under its root: stop the bookies, "
-            "or remove those nodes; nothing was changed"
-        )
+    administer(target, lambda admin: admin.low_level.remove_cluster(target.identity))
     _print_nuked(where, found, "Successfully nuked existing cluster", as_json)
 
 
@@ -140,7 +123,7 @@ def _print_nuked(where: str, instance_id: str | None, text: str, as_json: bool) 
 @grouped
 def whatisinstanceid(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print the cluster's instance id."""
-    where, found = cluster.address(), run_on_cluster(cluster, lambda session: session.driver.admin.instance_id())
+    where, found = cluster.address(), administer(cluster, lambda admin: admin.cluster.identity()).instance_id
     if as_json:
         print_json({"uri": where, "instance_id": found})
     else:

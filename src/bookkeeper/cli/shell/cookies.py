@@ -10,15 +10,12 @@ from typing import Annotated
 
 import typer
 
-from ...errors import ConfigurationError, CookieExists, CookieNotFound, CorruptMetadata, MetadataError
-from ...metadata.api import ANY
+from ...errors import CorruptMetadata
 from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie
-from ...types import BookieId, parse_bookie_id
-from ..options import JsonOption, grouped
+from ..options import JsonOption, bookie_ids, grouped
 from ..output import EXIT_USAGE, fail, print_json, print_line
-from ..session import Session, run_on_cluster
+from ..session import administer, announce
 from ..settings import ClusterOptions
-from ..target import announce
 
 BookieArgument = Annotated[str, typer.Argument(help="Bookie id, usually host:port.")]
 FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="File that contains the cookie.")]
@@ -27,14 +24,7 @@ FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="File tha
 @grouped
 def cookie_get(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print a bookie's cookie."""
-
-    async def work(session: Session) -> bytes:
-        try:
-            return (await session.driver.cookies.read(BookieId(bookie))).value
-        except CookieNotFound:
-            raise _not_found(bookie) from None
-
-    text = run_on_cluster(cluster, work).decode(errors="replace")
+    text = administer(cluster, lambda admin: admin.low_level.read_cookie(bookie)).decode(errors="replace")
     if as_json:
         print_json({"bookie": bookie, "cookie": text})
         return
@@ -47,14 +37,7 @@ def cookie_create(
 ) -> None:
     """Store a cookie for a bookie that has none."""
     data = _read(file)
-
-    async def create(session: Session) -> None:
-        try:
-            await session.driver.cookies.create(BookieId(bookie), data)
-        except CookieExists:
-            raise MetadataError(f"Cookie already exist for bookie '{bookie}'") from None
-
-    run_on_cluster(cluster, create)
+    administer(cluster, lambda admin: admin.low_level.write_cookie(bookie, data))
     _print_done(bookie, "created", as_json)
 
 
@@ -64,29 +47,15 @@ def cookie_update(
 ) -> None:
     """Replace a bookie's cookie in the metadata store."""
     data = _read(file)
-
-    async def update(session: Session) -> None:
-        try:
-            found = await session.driver.cookies.read(BookieId(bookie))
-            await session.driver.cookies.write(BookieId(bookie), data, found.version)
-        except CookieNotFound:
-            raise _not_found(bookie) from None
-
-    run_on_cluster(announce(cluster, f"the cookie of {bookie}"), update)
+    target = announce(cluster, f"the cookie of {bookie}")
+    administer(target, lambda admin: admin.low_level.write_cookie(bookie, data, replace=True))
     _print_done(bookie, "updated", as_json)
 
 
 @grouped
 def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Delete a bookie's cookie from the metadata store, so that it can start with empty directories."""
-
-    async def delete(session: Session) -> None:
-        try:
-            await session.driver.cookies.remove(BookieId(bookie), ANY)
-        except CookieNotFound:
-            raise _not_found(bookie) from None
-
-    run_on_cluster(announce(cluster, f"the cookie of {bookie}"), delete)
+    administer(announce(cluster, f"the cookie of {bookie}"), lambda admin: admin.low_level.delete_cookie(bookie))
     _print_done(bookie, "deleted", as_json)
 
 
@@ -114,17 +83,13 @@ def cookie_generate(
     as_json: JsonOption = False,
 ) -> None:
     """Generate a cookie file for `cookie_create`."""
-    try:
-        named = parse_bookie_id(bookie)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
-
+    (named,) = bookie_ids([bookie])
     cookie = Cookie.build(
         named,
         journal_dirs=_listed(journal_dirs),
         ledger_dirs=_listed(ledger_dirs),
         index_dirs=_listed(index_dirs) if index_dirs is not None else None,
-        instance_id=instance_id or run_on_cluster(cluster, lambda session: session.driver.admin.instance_id()),
+        instance_id=instance_id or administer(cluster, lambda admin: admin.cluster.identity()).instance_id,
     )
     try:
         output.write_bytes(encode_cookie(cookie))
@@ -144,10 +109,6 @@ def _print_done(bookie: str, done: str, as_json: bool) -> None:
     """With --json, print what was done to a bookie's cookie. Otherwise print nothing, like Java's shell."""
     if as_json:
         print_json({"bookie": bookie, "cookie": done})
-
-
-def _not_found(bookie: str) -> MetadataError:
-    return MetadataError(f"Cookie not found for bookie '{bookie}'")
 
 
 def _read(file: Path) -> bytes:

@@ -6,7 +6,6 @@ import base64
 import json
 import os
 import sys
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from pathlib import Path
 from textwrap import indent
@@ -14,14 +13,12 @@ from typing import Annotated, Any
 
 import typer
 
+from ...administration import Admin
 from ...autorecovery.checker import digest_of
-from ...autorecovery.manual import stores_entries
 from ...client.reads.replicas import Copy, CopyStatus, Replicas
-from ...errors import CorruptMetadata, NoSuchLedger
-from ...metadata.api import ANY, MetadataDriver
+from ...errors import CorruptMetadata
 from ...metadata.formats.ledger import parse, serialize
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.walking import records
 from ...runtime.disk.files import RealFiles
 from ...types import BookieId
 from ..ledger import describe
@@ -37,9 +34,8 @@ from ..output import (
     print_line,
     print_notice,
 )
-from ..session import Access, Session, run_on_cluster
+from ..session import Access, Session, administer, announce, run_on_cluster
 from ..settings import ClusterOptions
-from ..target import LedgerTargets, announce
 from .records import JsonLinesOption, json_line
 
 LedgerOption = Annotated[int, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Ledger id.")]
@@ -57,10 +53,13 @@ def listledgers(
 ) -> None:
     """List all ledgers."""
 
-    async def show(session: Session) -> None:
+    async def show(admin: Admin) -> None:
         separator = "["
-        async with aclosing(_listed(session.driver, bookie, meta)) as rows:
-            async for ledger_id, record in rows:
+        async with aclosing(admin.ledgers.scan(metadata=meta, bookie=bookie)) as rows:
+            async for row in rows:
+                ledger_id, record = row.ledger_id, row.metadata
+                if row.error:
+                    print_error(row.error)
                 if as_json:
                     text = json.dumps(describe(record) if record else {"ledger": ledger_id}, indent=2, default=str)
                     sys.stdout.write(f"{separator}\n{indent(text, '  ')}")
@@ -72,27 +71,7 @@ def listledgers(
         if as_json:
             sys.stdout.write("[]\n" if separator == "[" else "\n]\n")
 
-    run_on_cluster(cluster, show)
-
-
-async def _listed(
-    driver: MetadataDriver, bookie: str | None, meta: bool
-) -> AsyncGenerator[tuple[int, LedgerMetadata | None], None]:
-    """Yield the rows of `listledgers` as they are read, so that memory does not grow with the number of ledgers."""
-    if bookie is None and not meta:
-        async with aclosing(driver.ledgers.ranges()) as ranges:
-            async for bucket in ranges:
-                for ledger_id in bucket.ids:
-                    yield ledger_id, None
-        return
-    async with aclosing(records(driver.ledgers)) as found:
-        async for ledger_id, record in found:
-            if isinstance(record, LedgerMetadata):
-                if bookie is None or stores_entries(record, BookieId(bookie)):
-                    yield ledger_id, record if meta else None
-            elif bookie is None:
-                print_error(str(record))
-                yield ledger_id, None
+    administer(cluster, show)
 
 
 @grouped
@@ -115,15 +94,15 @@ def ledgermetadata(
         fail("--dumptofile and --restorefromfile are mutually exclusive", EXIT_USAGE)
     saved = _saved(restore, ledger_id) if restore is not None else None
 
-    async def work(session: Session) -> LedgerMetadata:
+    async def work(admin: Admin) -> LedgerMetadata:
         if saved is not None:
-            return await _restored(session.driver, saved, update)
-        found = (await session.driver.ledgers.read(ledger_id)).value
+            return await admin.low_level.write_ledger_metadata(saved, replace=update, on_replace=_print_replaced)
+        found = await admin.ledgers.metadata(ledger_id)
         if dump is not None:
             _write(dump, serialize(found))
         return found
 
-    record = run_on_cluster(cluster if saved is None else announce(cluster, f"ledger {ledger_id}"), work)
+    record = administer(cluster if saved is None else announce(cluster, f"ledger {ledger_id}"), work)
     if as_json:
         print_json(describe(record))
         return
@@ -131,19 +110,9 @@ def ledgermetadata(
     print_line(metadata_line(record))
 
 
-async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool) -> LedgerMetadata:
-    """Store a ledger's saved metadata. Raises `LedgerExists` if it already has metadata and `update` is false."""
-    if update:
-        try:
-            stored = await driver.ledgers.read(record.ledger_id)
-            print_notice(f"replacing {metadata_line(stored.value)}")
-            return (await driver.ledgers.write(record.ledger_id, record, stored.version)).value
-        except CorruptMetadata as error:
-            print_notice(f"replacing a record that cannot be parsed: {error}")
-            return (await driver.ledgers.write(record.ledger_id, record, ANY)).value
-        except NoSuchLedger:
-            pass
-    return (await driver.ledgers.create(record.ledger_id, record)).value
+def _print_replaced(old: LedgerMetadata | CorruptMetadata) -> None:
+    text = metadata_line(old) if isinstance(old, LedgerMetadata) else f"a record that cannot be parsed: {old}"
+    print_notice(f"replacing {text}")
 
 
 def _saved(file: Path, ledger_id: int) -> LedgerMetadata:
@@ -255,10 +224,10 @@ def deleteledger(
 ) -> None:
     """Delete a ledger. Garbage collection reclaims its disk space later."""
     target = announce(cluster, f"ledger {ledger_id}")
-    ledgers = LedgerTargets(target, [ledger_id])
+    plan = administer(target, lambda admin: admin.ledgers.plan_delete([ledger_id], missing_ok=True))
     if not force and not confirm_on_terminal(f"Are your sure to delete Ledger : {ledger_id}?"):
         fail("nothing was changed", EXIT_ERROR)
-    run_on_cluster(target, ledgers.delete)
+    administer(target, lambda admin: admin.ledgers.delete(plan))
     if as_json:
         print_json({"ledger": ledger_id, "deleted": True})
 

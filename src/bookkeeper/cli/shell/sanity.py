@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Annotated
 
 import typer
 
-from ...admin.sanity import try_bookie, try_ledger
 from ...bookie.node.identity import identify
 from ...types import BookieId
 from ..options import JsonOption, duration_option, grouped
 from ..output import console, print_json
-from ..session import Access, Session, run_on_cluster
+from ..session import Access, Session, administer, run_on_cluster
 from ..settings import ClusterOptions
 from .bookie_files import required
-
-ENTRY = bytes(range(100))
 
 
 @dataclass(frozen=True)
 class QuorumOptions:
     """The ensemble size and quorums of the ledger that `shell simpletest` writes."""
 
-    ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
+    ensemble_size: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
     write_quorum: Annotated[int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Write quorum.")] = 2
     ack_quorum: Annotated[int, typer.Option("--ackQuorum", "-ackQuorum", "-a", min=1, help="Ack quorum.")] = 2
 
@@ -36,18 +33,7 @@ def simpletest(
     as_json: JsonOption = False,
 ) -> None:
     """Test the cluster: write a ledger, verify it and delete it."""
-
-    async def work(session: Session) -> int:
-        writer = await session.client.create_ledger(
-            ensemble_size=shape.ensemble,
-            write_quorum=shape.write_quorum,
-            ack_quorum=shape.ack_quorum,
-            custom_metadata={"Bookie": b"simpletest"},
-        )
-        await try_ledger(session.client, writer, [ENTRY] * count)
-        return writer.id
-
-    ledger_id = run_on_cluster(cluster, work, Access.ADMIN)
+    ledger_id = administer(cluster, lambda admin: admin.cluster.test(**asdict(shape), entries=count), Access.ADMIN)
     if as_json:
         print_json({"ledger": ledger_id, "entries": count})
         return
@@ -72,7 +58,7 @@ def bookiesanity(
 
     async def work(session: Session) -> BookieId:
         own = (await identify(session.runtime, config)).bookie_id
-        await try_bookie(session.driver, session.client, own, entries=count, timeout=timeout)
+        await session.admin.bookies.test(own, entries=count, seconds=timeout)
         return own
 
     own = run_on_cluster(cluster, work, Access.ADMIN)

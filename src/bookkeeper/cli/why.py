@@ -1,17 +1,18 @@
-"""The `shell why` command, which diagnoses each replica of an entry. Java's shell has no equivalent."""
+"""The `why` command, which diagnoses each replica of an entry. Java's shell has no equivalent."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ...autorecovery.diagnosis import Findings, Verdict, judge, look_into
-from ...errors import NoSuchLedgerOnMetadataError
-from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, fail, print_json, print_line, print_table
-from ..session import Access, Session, run_on_cluster
-from ..settings import ClusterOptions
+from .options import JsonOption, grouped
+from .output import EXIT_ERROR, print_json, print_line, print_table
+from .session import Access, administer
+from .settings import ClusterOptions
+
+if TYPE_CHECKING:
+    from ..administration import Findings, Verdict
 
 
 @grouped
@@ -25,15 +26,8 @@ def why(
 
     Exits with 1 if it cannot be read.
     """
-
-    async def work(session: Session) -> Findings:
-        try:
-            return await look_into(session.driver, session.client, ledger_id, entry_id)
-        except NoSuchLedgerOnMetadataError:
-            fail(f"there is no ledger {ledger_id}: it was never created, or has been deleted")
-
-    findings = run_on_cluster(cluster, work, Access.ADMIN)
-    verdict = judge(findings)
+    found = administer(cluster, lambda admin: admin.ledgers.why(ledger_id, entry_id), Access.ADMIN)
+    findings, verdict = found.findings, found.verdict
     if as_json:
         print_json(_as_json(findings, verdict))
     else:

@@ -2,37 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated
 
 import typer
 
-from ...autorecovery.daemon import repair_with
-from ...autorecovery.manual import LedgerOutcome, Recovery, decommission, ledgers_of, remove_cookie
-from ...autorecovery.salvage import close_unrecoverable
-from ...config import ServerConfiguration
-from ...errors import ConfigurationError
-from ...metadata.ledger_metadata import LedgerMetadata
-from ...types import BookieId, parse_bookie_id
-from ..options import JsonOption, grouped, rate_option
-from ..output import EXIT_ERROR, EXIT_USAGE, console, fail, print_error, print_json, print_line, print_notice, sure
-from ..session import Access, Session, run_on_cluster
-from ..settings import ClusterOptions
-from ..target import announce
-
-
-def _bookies(text: str) -> list[BookieId]:
-    try:
-        return [parse_bookie_id(part.strip()) for part in text.split(",")]
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
+from ..administration import Admin, LedgerOutcome, Progress
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..types import BookieId
+from .options import JsonOption, bookie_ids, grouped, rate_option
+from .output import EXIT_USAGE, console, fail, print_error, print_json, print_line, print_notice, showing_progress, sure
+from .session import Access, administer, announce
+from .settings import ClusterOptions
 
 
 @dataclass(frozen=True)
 class RecoverOptions:
-    """The options of `shell recover`, which re-replicates the ledgers of given bookies."""
+    """The options of `recover`, which re-replicates the ledgers of given bookies."""
 
     query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False
     dry_run: Annotated[
@@ -91,14 +78,13 @@ def recover(
     The bookies may be running or stopped. Ledgers that are being written to them are fenced and closed, unless
     --skipOpenLedgers is given.
     """
-    sources = _bookies(bookies)
+    sources = bookie_ids(bookies.split(","))
     ledger_id, dry_run, as_json = options.ledger_id, options.dry_run, options.as_json
     if options.close and (ledger_id is None or options.skip_open or options.query):
         fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
     if options.query:
-        _print_query(
-            run_on_cluster(cluster, partial(_affected_ledgers, sources, ledger_id), Access.ADMIN), sources, as_json
-        )
+        records = administer(cluster, lambda admin: admin.repair.affected_ledgers(sources))
+        _print_query([record for record in records if ledger_id in (None, record.ledger_id)], sources, as_json)
         return
     target = None
     if not dry_run:
@@ -106,15 +92,8 @@ def recover(
         if options.close:
             print_notice(f"ledger {ledger_id} will lose the entries that only these bookies held")
         if not options.force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
-            fail("nothing was changed", EXIT_ERROR)
-    on_outcome = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
-    config = cluster.settings(replicationRateByBytes=options.rate)
-    outcomes = run_on_cluster(
-        target or cluster,
-        partial(_recover, sources, options, config, on_outcome),
-        Access.ADMIN,
-        replicationRateByBytes=options.rate,
-    )
+            fail("nothing was changed")
+    outcomes = administer(target or cluster, partial(_recover, sources, options), Access.ADMIN)
     if as_json:
         print_json([_as_json(outcome) for outcome in outcomes])
     failed = [outcome for outcome in outcomes if outcome.error]
@@ -122,43 +101,29 @@ def recover(
         fail(f"{len(failed)} of {len(outcomes)} ledgers could not be recovered")
 
 
-async def _affected_ledgers(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
-    """Return the metadata of the ledgers that have one of these bookies in an ensemble."""
-    return [record async for record in ledgers_of(session.driver, sources) if ledger_id in (None, record.ledger_id)]
-
-
-async def _recover(
-    sources: list[BookieId],
-    options: RecoverOptions,
-    config: ServerConfiguration,
-    on_outcome: Callable[[LedgerOutcome], None],
-    session: Session,
-) -> list[LedgerOutcome]:
-    """Re-replicate the ledgers of the bookies in `sources`, and report each ledger's outcome once it is known."""
-    driver, client = session.driver, session.client
-    repair = repair_with(session.runtime, config, driver, client)
-    if options.close and options.ledger_id is not None:
-        closed = await close_unrecoverable(driver, client.context, options.ledger_id, sources, dry_run=options.dry_run)
-        if closed is not None:
-            verb = "Would close" if options.dry_run else "Closed"
-            print_notice(f"{verb} ledger {options.ledger_id} at entry {closed.last_entry_id}")
-            if options.dry_run:
-                return [LedgerOutcome(options.ledger_id, fenced=True)]
-    recovery = Recovery(client, repair, sources, skip_open=options.skip_open, dry_run=options.dry_run)
-    outcomes = []
-    unreadable: list[int] = []
-    ids = (record.ledger_id async for record in ledgers_of(driver, sources, unreadable))
-    async for outcome in recovery.recover_all(each async for each in ids if options.ledger_id in (None, each)):
-        outcomes.append(outcome)
-        on_outcome(outcome)
-    for each in unreadable:
-        if options.ledger_id in (None, each):
-            outcomes.append(LedgerOutcome(each, error="its metadata cannot be parsed; see `bookkeeper doctor`"))
-            on_outcome(outcomes[-1])
-    if options.delete_cookie and not options.dry_run and not any(outcome.error for outcome in outcomes):
-        for bookie in sources:
-            await remove_cookie(driver, bookie)
-    return outcomes
+async def _recover(sources: list[BookieId], options: RecoverOptions, admin: Admin) -> list[LedgerOutcome]:
+    """Re-replicate the bookies' ledgers. Print each outcome once it is known, or else show a progress bar."""
+    ledger_id, dry_run = options.ledger_id, options.dry_run
+    if options.close and ledger_id is not None:
+        last = await admin.low_level.close_unrecoverable(ledger_id, sources, dry_run=dry_run)
+        if last is not None:
+            print_notice(f"{'Would close' if dry_run else 'Closed'} ledger {ledger_id} at entry {last}")
+            if dry_run:
+                return [LedgerOutcome(ledger_id, fenced=True)]
+    run = partial(
+        admin.repair.recover,
+        sources,
+        ledger_id=ledger_id,
+        skip_open=options.skip_open,
+        dry_run=dry_run,
+        delete_cookies=options.delete_cookie,
+        rate=options.rate,
+        missing_ok=True,
+    )
+    if not options.as_json:
+        return await run(on_ledger=partial(_print_outcome, sources=sources, dry_run=dry_run))
+    with showing_progress() as progress:
+        return await run(progress=progress)
 
 
 def _marked(ensemble: tuple[BookieId, ...], sources: list[BookieId]) -> str:
@@ -217,23 +182,16 @@ def decommissionbookie(
 
     Ledgers that make no progress are listed with the reason.
     """
-    (source,) = _bookies(bookie)
+    (source,) = bookie_ids([bookie])
     target = announce(cluster, f"bookie {source}")
 
-    def waits(ledgers: int, seconds: float) -> None:
-        print_notice(
-            f"Count of Ledgers which need to be rereplicated: {ledgers}, waiting {seconds:.0f} seconds for next check"
-        )
+    def show(now: Progress) -> None:
+        left = (now.total or 0) - now.done
+        print_notice(now.warning or f"Count of Ledgers which need to be rereplicated: {left}, {now.detail}")
 
-    def blocked(ledger_id: int, reason: str) -> None:
-        print_notice(f"ledger {ledger_id} is blocked: {reason}")
-
-    async def work(session: Session) -> bool:
-        repair = repair_with(session.runtime, cluster.settings(), session.driver, session.client)
-        await decommission(session.driver, repair, source, waits, blocked)
-        return await remove_cookie(session.driver, source)
-
-    had_cookie = run_on_cluster(target, work, Access.ADMIN)
+    had_cookie = administer(
+        target, lambda admin: admin.bookies.decommission(source, missing_ok=True, progress=show), Access.ADMIN
+    )
     print_line(f"The ledgers stored in the given decommissioning bookie: {source} are properly replicated")
     if had_cookie:
         print_line(f"Cookie of the decommissioned bookie: {source} is deleted successfully")

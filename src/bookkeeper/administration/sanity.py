@@ -1,4 +1,4 @@
-"""Does it work? A ledger is written, read, compared, and deleted again."""
+"""Tests a cluster or a bookie by writing, verifying and deleting a ledger."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId, DigestType
 
 AT_ONCE = 100
-"""Appends that are under way."""
+"""The number of appends in flight."""
 
 
 async def try_ledger(client: BookKeeper, writer: LedgerWriter, entries: Sequence[bytes]) -> None:
-    """Append these, close, read, compare; the ledger is gone afterwards. Raises `BookKeeperError`."""
+    """Append `entries`, close the ledger, verify it and delete it. Raises `BookKeeperError`."""
     try:
         async with writer:
             for start in range(0, len(entries), AT_ONCE):
@@ -36,11 +36,11 @@ async def try_ledger(client: BookKeeper, writer: LedgerWriter, entries: Sequence
 
 
 async def try_bookie(
-    driver: MetadataDriver, client: BookKeeper, bookie: BookieId, *, entries: int = 10, timeout: float = 60.0
+    driver: MetadataDriver, client: BookKeeper, bookie: BookieId, *, entries: int, timeout: float
 ) -> None:
-    """The same on one bookie alone, within so many seconds. Raises `BookKeeperError`."""
+    """Write, verify and delete a ledger on one bookie within `timeout` seconds. Raises `BookKeeperError`."""
     ledger_id = await driver.ids.allocate()
-    # one that waits for its writer: so the bookie is ours to choose
+    # A reserved ledger is the only kind whose ensemble the caller can choose.
     record = LedgerMetadata(
         ledger_id,
         1,

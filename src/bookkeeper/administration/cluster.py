@@ -1,0 +1,97 @@
+"""`Admin.cluster`: identifies, creates and tests a cluster."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from ..errors import AlreadyExistsError, StoreTimeout
+from ..metadata.api import Mode
+from ..types import BookieId
+from .context import Operations, check_range, operation
+from .sanity import try_ledger
+
+TEST_ENTRY = bytes(range(100))
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterIdentity:
+    """Identifies the cluster in a metadata store. Formatting the store changes the instance id."""
+
+    uri: str
+    exists: bool
+    """Whether the store holds a cluster."""
+    instance_id: str | None
+
+    def __str__(self) -> str:
+        return f"the cluster at {self.uri} (instance id {self.instance_id})"
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """A summary of the cluster that costs only a few metadata reads."""
+
+    auditor: BookieId | None
+    under_replicated: bool
+    """Whether any ledger is marked for repair."""
+    repair_paused: bool
+    bookies: int
+    """The number of bookies that have a cookie. The next fields count bookies by state."""
+    writable: int
+    read_only: int
+    down: int
+
+
+class Cluster(Operations):
+    """Identifies, creates and tests the cluster."""
+
+    @operation
+    async def identity(self) -> ClusterIdentity:
+        """Return the store's URI, whether it holds a cluster, and that cluster's instance id."""
+        exists = await self._driver.admin.exists()
+        return ClusterIdentity(self._context.uri, exists, await self._driver.admin.instance_id() if exists else None)
+
+    async def is_available(self) -> bool:
+        """Return whether the metadata store responds."""
+        try:
+            async with self._context.store_timeout():
+                return await self._driver.is_available()
+        except StoreTimeout:
+            return False
+
+    @operation
+    async def status(self) -> ClusterStatus:
+        """Return the auditor, the state of repair, and the number of bookies in each state."""
+        discovery, repairs = self._driver.discovery, self._driver.underreplication
+        known = (await discovery.list_all()).value
+        writable, read_only = (await discovery.list(Mode.WRITABLE)).value, (await discovery.list(Mode.READ_ONLY)).value
+        async with aclosing(repairs.list()) as marks:
+            marked = await anext(marks, None) is not None
+        auditor, paused = await self._driver.auditor.current(), not await repairs.is_enabled()
+        down = known - writable - read_only
+        return ClusterStatus(auditor, marked, paused, len(known), len(writable), len(read_only), len(down))
+
+    @operation
+    async def create(self) -> ClusterIdentity:
+        """Create a cluster in an empty store; connect with `metadata_only`. Raises `AlreadyExistsError`."""
+        created, found = await self._driver.admin.init_new_cluster(), await self.identity()
+        if not created:
+            raise AlreadyExistsError(
+                f"there is a cluster at {found.uri} already (instance id {found.instance_id}); nothing was changed"
+            )
+        return found
+
+    @operation
+    async def test(
+        self, *, ensemble_size: int = 3, write_quorum: int = 2, ack_quorum: int = 2, entries: int = 1000
+    ) -> int:
+        """Write, verify and delete a ledger, and return its id. Raises `BookKeeperError` if a step fails."""
+        check_range("the number of entries", entries, 1)
+        writer = await self._context.client.create_ledger(
+            ensemble_size=ensemble_size,
+            write_quorum=write_quorum,
+            ack_quorum=ack_quorum,
+            custom_metadata={"Bookie": b"simpletest"},
+        )
+        await try_ledger(self._context.client, writer, [TEST_ENTRY] * entries)
+        return writer.id

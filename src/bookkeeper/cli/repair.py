@@ -1,0 +1,96 @@
+"""The `repair` commands, which pause, resume and inspect autorecovery."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from .options import JsonOption, duration_option, grouped
+from .output import date_text, print_json, print_line, print_notice, print_table
+from .recovery import recover
+from .session import administer
+from .settings import ClusterOptions
+
+app = typer.Typer(no_args_is_help=True, help="Pause, resume and inspect the re-replication of lost data.")
+
+
+@app.command()
+@grouped
+def status(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Show whether repair is paused, the auditor, the delay, and the number of under-replicated ledgers."""
+    found = administer(cluster, lambda admin: admin.repair.status())
+    if as_json:
+        print_json(asdict(found))
+        return
+    print_line(f"repair: {'paused; continue with `bookkeeper repair resume`' if found.paused else 'enabled'}")
+    print_line(f"auditor: {found.auditor or 'none; start `bookkeeper autorecovery`'}")
+    print_line(f"delay for a lost bookie: {'not set' if found.delay_seconds is None else f'{found.delay_seconds} s'}")
+    print_line(f"under-replicated ledgers: {found.under_replicated:,}")
+
+
+@app.command()
+@grouped
+def pause(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Stop re-replicating data in the whole cluster until `repair resume`, as before planned maintenance."""
+    _print_switch(administer(cluster, lambda admin: admin.repair.pause()), True, as_json)
+
+
+@app.command()
+@grouped
+def resume(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Continue re-replicating data after `repair pause`."""
+    _print_switch(administer(cluster, lambda admin: admin.repair.resume()), False, as_json)
+
+
+def _print_switch(changed: bool, paused: bool, as_json: bool) -> None:
+    if as_json:
+        print_json({"paused": paused, "changed": changed})
+    else:
+        print_line(f"repair {'is now' if changed else 'was already'} {'paused' if paused else 'enabled'}")
+
+
+@app.command("list")
+@grouped
+def list_(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """List the under-replicated ledgers, with their missing bookies and the worker that is repairing each."""
+    marks = administer(cluster, lambda admin: admin.repair.under_replicated())
+    if as_json:
+        print_json([*map(asdict, marks)])
+    elif marks:
+        rows = [(str(m.ledger_id), ",".join(m.missing), date_text(m.created_ms or -1), m.worker or "-") for m in marks]
+        print_table(None, ["ledger", "missing", "marked", "worker"], rows)
+    else:
+        print_notice("no ledger is under-replicated")
+
+
+@app.command()
+@grouped
+def audit(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Mark the ledgers of absent bookies for repair now, without waiting for the delay."""
+    administer(cluster, lambda admin: admin.repair.audit())
+    if as_json:
+        print_json({"requested": True})
+    else:
+        print_line("an audit was requested; follow it with `bookkeeper repair status`")
+
+
+@app.command()
+@grouped
+def delay(
+    cluster: ClusterOptions,
+    seconds: Annotated[int | None, duration_option("--set", whole=True, help="New delay, such as 10m.")] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show or set how long a lost bookie may stay away before its data is re-replicated."""
+    if seconds is not None:
+        administer(cluster, lambda admin: admin.repair.set_delay(seconds))
+    found = administer(cluster, lambda admin: admin.repair.delay()) if seconds is None else seconds
+    if as_json:
+        print_json({"delay_seconds": found})
+    else:
+        print_line(f"{found} s")
+
+
+app.command()(recover)
