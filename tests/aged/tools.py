@@ -91,6 +91,14 @@ COMMAND_ROWS = [
     command("rebalance", grows=every_ledger("weighs")),
     command("bookies list"),
     command("bookies assign", "b1:3181 --rack /a --new"),
+    command("repair status"),
+    command("repair pause"),
+    command("repair resume"),
+    command("repair list"),
+    command("repair audit", codes=(0, 1)),
+    command("repair delay", "--set 10"),
+    command("repair recover", "b1:3181 --query", grows=every_ledger("looks for the bookie in")),
+    command("ledger why", "0 0"),
     command("ledger create"),
     command(
         "ledger append",
@@ -144,7 +152,7 @@ NOT_RUN = {
     "shell initnewcluster, shell metaformat, shell nukeexistingcluster",
     "it reads all of a backup file, and no cluster": "metadata verify",
     "it needs a stopped bookie, and must look for it in every ledger": "shell decommissionbookie, "
-    "shell updateledgers, shell updateBookieInLedger",
+    "bookies decommission, shell updateledgers, shell updateBookieInLedger",
     "it needs a JVM, and its input is every ledger that it is given": "spark rereplicate, spark rebuild, spark scrub, "
     "spark mend, spark export, spark usage",
     "it needs a JVM; its planning and its commits are the rows of `StreamPlanner` and `publish_segments`": (

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.autorecovery.diagnosis import judge, look_into
+from bookkeeper.autorecovery.diagnosis import collect_findings, judge
 from bookkeeper.client.adds import metadata_changes, pacing
 from bookkeeper.client.wire import pool
 from bookkeeper.client.wire.identity import Target
@@ -269,7 +269,7 @@ def test_entries_that_no_bookie_has_any_more_are_a_danger():
         assert found["entries-lost"].severity is Severity.DANGER
         assert f"1 ledger ({writer.id})" in found["entries-lost"].what
         assert "bookie-refilling" not in found
-        verdict = judge(await s.on("w", look_into(s.cluster.driver("w"), bk, writer.id, 0)))
+        verdict = judge(await s.on("w", collect_findings(s.cluster.driver("w"), bk, writer.id, 0)))
         assert "has lost data" in verdict.summary
         assert f"bookkeeper losses {writer.id}" in verdict.advice
 

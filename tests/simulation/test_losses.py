@@ -150,7 +150,7 @@ def test_a_ledger_whose_bookies_returned_since_the_plan_keeps_its_writer():
         for name in BOOKIES[:2]:
             await s.cluster.stop_bookie(name)
         ledgers = await operator(s, *map(s.cluster.bookie_id, BOOKIES[:2]))
-        assert [each.obstacles for each in await listed(s, ledgers)] == [[]]
+        assert [each.obstacles for each in await listed(s, ledgers)] == [()]
         await s.start(*BOOKIES[:2])
         await asyncio.sleep(2)
         assert await s.on("o", ledgers.accept(writer.id)) is None
