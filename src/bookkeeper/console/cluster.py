@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
-from ..doctor.checks import run_checks
-from ..doctor.findings import Finding, Severity
+from ..doctor.findings import Finding, Severity, by_severity
 from ..metadata import configured_service_uri
 from ..types import BookieId
 from ..version import __version__
@@ -20,7 +18,7 @@ def status(monitor: Monitor) -> dict[str, Any]:
     """Return the cluster status for the header of every view."""
     snapshot, scan = monitor.snapshot, monitor.scan
     worst = max((finding.severity for finding in findings(monitor)), default=Severity.NOTE)
-    complete = scan.finished is not None and monitor.marks is not None
+    complete = None not in (scan.finished, monitor.stream_pass.finished, monitor.marks)
     return {
         "store": re.sub(r"//[^/]*@", "//", configured_service_uri(monitor.config)),
         "version": __version__,
@@ -36,13 +34,7 @@ def status(monitor: Monitor) -> dict[str, Any]:
 
 def findings(monitor: Monitor) -> list[Finding]:
     """Return the findings of `doctor` and of the console itself, the worst first."""
-    found = list(_own_findings(monitor))
-    if monitor.snapshot is not None:
-        snapshot = replace(monitor.snapshot, ledgers=monitor.scan.ledgers)
-        if monitor.marks is not None:
-            snapshot.marked, snapshot.oldest_mark_ms = monitor.marks.marked, monitor.marks.oldest_mark_ms
-        found += run_checks(snapshot)
-    return sorted(found, key=lambda finding: -finding.severity)
+    return by_severity([*_own_findings(monitor), *monitor.doctor_findings()])
 
 
 def _own_findings(monitor: Monitor) -> Iterator[Finding]:
@@ -79,10 +71,7 @@ def overview(monitor: Monitor) -> dict[str, Any]:
             "oldest_ms": marks.oldest_mark_ms,
         }
     return {
-        "findings": [
-            {"name": each.name, "severity": each.severity.name.lower(), "what": each.what, "advice": each.advice}
-            for each in findings(monitor)
-        ],
+        "findings": [finding.as_json() for finding in findings(monitor)],
         "ledgers": {
             "count": scan.ledgers.count,
             "open": scan.ledgers.open.count,

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from ..administration.admin import Admin
 from ..errors import CorruptMetadata, NoSuchLedger
-from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import concurrently
 from ..quorum.distribution import Distribution
@@ -25,7 +25,7 @@ _ID = re.compile(r"[0-9]{1,19}|0x[0-9a-fA-F]{1,16}")
 
 async def search(monitor: Monitor, request: Request) -> dict[str, Any]:
     """Return a page of ledgers, newest first. `q` is a ledger id or a custom metadata value."""
-    driver, _ = await monitor.connection()
+    admin = await monitor.admin()
     given, index = request.parameters, monitor.scan.index
     query = given.get("q", "").strip()
     terms = {(name, given[name]) for name in ("state", "health", "bookie") if given.get(name)}
@@ -34,7 +34,7 @@ async def search(monitor: Monitor, request: Request) -> dict[str, Any]:
     exact = int(query, 16 if "x" in query else 10) if _ID.fullmatch(query) and "start" not in given else -1
     if 0 <= exact <= MAX_ID and exact not in ids:
         ids.insert(0, exact)
-    found = await concurrently(_read(driver, ledger_id) for ledger_id in ids)
+    found = await concurrently(_read(admin, ledger_id) for ledger_id in ids)
     return {
         "ledgers": [
             _summary(monitor, ledger_id, record)
@@ -51,9 +51,9 @@ async def detail(monitor: Monitor, request: Request) -> dict[str, Any]:
     if "id" not in request.parameters:
         raise BadBodyError("id is required")
     ledger_id = request.integer("id")
-    driver, _ = await monitor.connection()
-    record = (await driver.ledgers.read(ledger_id)).value
-    mark = await driver.underreplication.info(ledger_id)
+    admin = await monitor.admin()
+    record = await admin.ledgers.metadata(ledger_id)
+    mark = await admin.repair.mark_of(ledger_id)
     members = dict.fromkeys(bookie for ensemble in record.ensembles.values() for bookie in ensemble)
     return {
         **_summary(monitor, ledger_id, record),
@@ -61,13 +61,13 @@ async def detail(monitor: Monitor, request: Request) -> dict[str, Any]:
         "custom": [[key, preview(value)] for key, value in record.custom_metadata.items()],
         "fragments": _fragments(monitor, record),
         "members": [{"id": each, "state": monitor.state(each), "rack": monitor.racks.get(each)} for each in members],
-        "mark": mark and {"missing": mark.replicas, "worker": await driver.underreplication.lock_owner(ledger_id)},
+        "mark": mark and {"missing": mark.missing, "worker": mark.worker},
     }
 
 
-async def _read(driver: MetadataDriver, ledger_id: int) -> LedgerMetadata | CorruptMetadata | None:
+async def _read(admin: Admin, ledger_id: int) -> LedgerMetadata | CorruptMetadata | None:
     try:
-        return (await driver.ledgers.read(ledger_id)).value
+        return await admin.ledgers.metadata(ledger_id)
     except NoSuchLedger:
         return None
     except CorruptMetadata as error:

@@ -1,8 +1,9 @@
 """The console's view of the cluster, kept up to date in the background.
 
-Four independent loops read the bookies' states, their metrics, the repair queue and all ledger metadata. A failure or a
-slow step in one does not delay the others, and its last result stays available together with the error. The last two
-grow with the cluster, so they pause in proportion to their duration, and ledgers are scanned only while a page is open.
+Five independent loops read the bookies' states, their metrics, the repair queue, all ledger metadata, and the streams
+and topics. A failure or a slow step in one does not delay the others, and its last result stays available together with
+the error. The last three grow with the cluster, so they pause in proportion to their duration, and ledgers and streams
+are checked only while a page is open. Together they run the same inspections as `Admin.diagnose`.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from ..admin.api.access import Access
 from ..admin.metrics.store import StoreMonitor
-from ..client.client import BookKeeper
+from ..administration.admin import Admin, connect_admin
+from ..administration.diagnosis.streams import stream_findings
 from ..config import ServerConfiguration
-from ..doctor.inspection import classify, inspect_repair_queue, inspect_status
-from ..doctor.misplacement import Misplacement
-from ..doctor.snapshot import LedgerStats, Snapshot
-from ..errors import BookKeeperError, ServiceUnavailable
-from ..metadata.api import BookieServiceInfo, MetadataDriver
-from ..metadata.walking import records
+from ..doctor.checks import run_checks
+from ..doctor.findings import Finding
+from ..doctor.inspection import inspect_ledgers, inspect_status
+from ..doctor.snapshot import LedgerStats, LedgerTally, Snapshot, Thresholds
+from ..errors import BookKeeperError, CorruptMetadata, ServiceUnavailable
+from ..metadata.api import BookieServiceInfo
+from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime, TaskScope, guarded
 from ..types import BookieId
 from . import traffic
@@ -36,7 +37,7 @@ log = logging.getLogger(__name__)
 HISTORY_POINTS = 720
 POLL_TIMEOUT_SECONDS = 30.0
 IDLE_SECONDS = 120.0
-"""Ledger scans stop this long after the last request."""
+"""Scans of ledgers and streams stop this long after the last request."""
 SCAN_PAUSE_FACTOR = 20
 """The pause after a scan, in multiples of its duration, unless the bookies or the repair queue change."""
 BUSY_PAUSE_FACTOR = 2
@@ -44,15 +45,25 @@ MAX_QUEUE_PAUSE_SECONDS = 60.0
 
 
 @dataclass(slots=True)
-class Scan:
-    """One pass over all ledger metadata, and the state of the cluster at its start."""
+class Pass:
+    """One run of a check whose cost grows with the cluster, and the state of the cluster at its start."""
 
     available: frozenset[BookieId] = frozenset()
     marked: int = 0
-    index: LedgerIndex = field(default_factory=LedgerIndex)
-    ledgers: LedgerStats = field(default_factory=LedgerStats)
     finished: float | None = None
     duration: float = 0.0
+
+
+@dataclass(slots=True)
+class Scan(Pass):
+    """One pass over all ledger metadata."""
+
+    index: LedgerIndex = field(default_factory=LedgerIndex)
+    snapshot: Snapshot = field(default_factory=Snapshot)
+
+    @property
+    def ledgers(self) -> LedgerStats:
+        return self.snapshot.ledgers
 
 
 @dataclass(slots=True)
@@ -72,17 +83,16 @@ class Monitor:
         self.config = config
         self.interval = interval
         self._tasks = TaskScope(runtime, "console")
-        self._access = Access(runtime, config)
         self._scraper = Scraper(runtime, config)
-        self._opened: tuple[MetadataDriver, BookKeeper] | None = None
-        self._store = StoreMonitor(runtime, lambda: self._opened[0] if self._opened else None)
+        self._admin: Admin | None = None
+        self._store = StoreMonitor(runtime, lambda: self._admin.cluster if self._admin else None)
         self._polled = asyncio.Event()
         self._marks_due = -math.inf
         self.requested_at = runtime.now()
         self.errors: dict[str, str] = {}
         """Why the last step of a loop failed, by the loop's name."""
         self.snapshot: Snapshot | None = None
-        """Without marks and ledgers."""
+        """The state of the bookies and of autorecovery, without marks and ledgers."""
         self.services: dict[BookieId, BookieServiceInfo] = {}
         """The last known registration of each bookie, including those that are down."""
         self.racks: dict[BookieId, str] = {}
@@ -91,36 +101,50 @@ class Monitor:
         """The longest repair queue since it was last empty."""
         self.scan = Scan()
         """The last complete scan, or the first one while it runs."""
+        self.stream_pass = Pass()
+        self._stream_findings: list[Finding] = []
         self.metrics: dict[BookieId, BookieMetrics] = {}
         self.history: deque[dict[str, float]] = deque(maxlen=HISTORY_POINTS)
 
     def start(self) -> None:
         self._tasks.spawn(self._store.run(), name="store")
         steps = {"cluster": self._poll, "metrics": self._scrape, "repair queue": self._count, "ledgers": self._rescan}
-        for name, step in steps.items():
+        for name, step in (steps | {"streams": self._check_streams}).items():
             self._tasks.spawn(self._repeat(name, step), name=name)
 
     async def close(self) -> None:
         await self._tasks.close()
-        await self._access.close()
+        if self._admin is not None:
+            await self._admin.close()
 
     @property
     def store_error(self) -> str:
         """Why the metadata store cannot be read; empty if it can."""
-        if self._opened is not None and not self._store.connected:
+        if self._admin is not None and not self._store.connected:
             return f"no connection for {math.ceil(self._store.outage_seconds)} s"
         return self.errors.get("cluster", "")
 
     @property
     def available(self) -> frozenset[BookieId]:
-        return self.snapshot.writable | self.snapshot.read_only if self.snapshot else frozenset()
+        return self.snapshot.available if self.snapshot else frozenset()
 
-    async def connection(self) -> tuple[MetadataDriver, BookKeeper]:
-        """Return the driver and the client after the first poll. Raises `ServiceUnavailable` during an outage."""
+    async def admin(self) -> Admin:
+        """Return the cluster's `Admin` after the first poll. Raises `ServiceUnavailable` during an outage."""
         await self._polled.wait()
-        if self._opened is None or self.store_error:
+        if self._admin is None or self.store_error:
             raise ServiceUnavailable(f"cannot read the metadata store: {self.store_error}")
-        return self._opened
+        return self._admin
+
+    def doctor_findings(self) -> list[Finding]:
+        """Return the findings of `doctor`, from the latest result of each loop."""
+        if self.snapshot is None:
+            return []
+        snapshot = replace(self.snapshot, ledgers=self.scan.ledgers, groups=self.scan.snapshot.groups)
+        if self.marks is not None:
+            snapshot.marked, snapshot.oldest_mark_ms = self.marks.marked, self.marks.oldest_mark_ms
+        if self.scan.finished is not None:
+            snapshot.drop_finished_refills()
+        return [*run_checks(snapshot), *self._stream_findings]
 
     def state(self, bookie: BookieId) -> str:
         snapshot = self.snapshot
@@ -151,7 +175,8 @@ class Monitor:
     async def _poll(self) -> None:
         try:
             async with asyncio.timeout(POLL_TIMEOUT_SECONDS):
-                self._opened = _, client = await self._access.open()
+                self._admin = self._admin or await connect_admin(config=self.config, runtime=self.runtime)
+                client = self._admin.client
                 self.snapshot = snapshot = await inspect_status(client)
         finally:
             self._polled.set()
@@ -178,33 +203,51 @@ class Monitor:
         return BookieMetrics(sample, traffic.rates(before, sample) if before else {})
 
     async def _count(self) -> None:
-        driver, _ = await self.connection()
+        admin = await self.admin()
         started, marks = self.runtime.now(), Snapshot()
         if started < self._marks_due:
             return
-        await inspect_repair_queue(driver, marks)
+        for mark in await admin.repair.under_replicated(workers=False):
+            marks.add_mark(mark.ledger_id, mark.created_ms or 0)
         self.marks = marks
         self.peak_marks = max(self.peak_marks, marks.marked.count) if marks.marked.count else 0
         now = self.runtime.now()
         self._marks_due = now + min(MAX_QUEUE_PAUSE_SECONDS, BUSY_PAUSE_FACTOR * (now - started))
 
     async def _rescan(self) -> None:
-        driver, client = await self.connection()
-        started, last = self.runtime.now(), self.scan
-        scan = Scan(self.available, self.marks.marked.count if self.marks else 0)
+        client, last = (await self.admin()).client, self.scan
+        assert self.snapshot is not None
+        scan = Scan(snapshot=replace(self.snapshot, ledgers=LedgerStats(), marked=LedgerTally()))
         if last.finished is None:
             self.scan = scan
-        else:
-            unchanged = (scan.available, scan.marked) == (last.available, last.marked)
+
+        def index(ledger_id: int, record: LedgerMetadata | CorruptMetadata) -> None:
+            scan.index.add(ledger_id, terms_of(record, scan.available))
+
+        if await self._run_if_due(lambda: inspect_ledgers(client, scan.snapshot, index), scan, last):
+            self.scan = scan
+
+    async def _check_streams(self) -> None:
+        client, new = (await self.admin()).client, Pass()
+        open_ledgers = self.scan.finished is None or self.scan.ledgers.open.count > 0
+
+        async def run() -> None:
+            self._stream_findings = await stream_findings(client, Thresholds().lag, open_ledgers=open_ledgers)
+
+        if await self._run_if_due(run, new, self.stream_pass):
+            self.stream_pass = new
+
+    async def _run_if_due(self, run: Callable[[], Awaitable[None]], new: Pass, last: Pass) -> bool:
+        """Run a check as the pass `new`, unless `last` is too recent or no page is open. Return whether it ran."""
+        started, outages = self.runtime.now(), self._store.outages
+        new.available, new.marked = self.available, self.marks.marked.count if self.marks else 0
+        if last.finished is not None:
+            unchanged = (new.available, new.marked) == (last.available, last.marked)
             pause = last.duration * (SCAN_PAUSE_FACTOR if unchanged else BUSY_PAUSE_FACTOR)
             if started < last.finished + pause or started > self.requested_at + IDLE_SECONDS:
-                return
-        outages, misplaced = self._store.outages, Misplacement(client.context.placement, scan.available)
-        async with aclosing(records(driver.ledgers)) as found:
-            async for ledger_id, record in found:
-                classify(scan.ledgers, ledger_id, record, scan.available, misplaced)
-                scan.index.add(ledger_id, terms_of(record, scan.available))
-        scan.finished = self.runtime.now()
-        # Time spent waiting for the store says nothing about the cost of a scan.
-        scan.duration = scan.finished - started if outages == self._store.outages else last.duration
-        self.scan = scan
+                return False
+        await run()
+        new.finished = self.runtime.now()
+        # Time spent waiting for the store says nothing about the cost of a pass.
+        new.duration = new.finished - started if outages == self._store.outages else last.duration
+        return True

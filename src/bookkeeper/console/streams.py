@@ -128,7 +128,7 @@ class Streams:
         where = request.parameters.get("namespace") or self.allowed[0]
         if where not in self.allowed:
             raise BadBodyError("unknown namespace; add it to the console with --namespace")
-        _, client = await self._monitor.connection()
+        client = (await self._monitor.admin()).client
         async with self._opening:
             if where not in self._opened:
                 config, runtime = self._monitor.config.client_settings(), self._monitor.runtime

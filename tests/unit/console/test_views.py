@@ -4,6 +4,8 @@ import sys
 
 import pytest
 
+from bookkeeper import BookieGroups
+from bookkeeper.administration.admin import Admin
 from bookkeeper.bookie.node.health import Health
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console import ledger_index, monitor, traffic
@@ -11,10 +13,12 @@ from bookkeeper.console.previews import preview
 from bookkeeper.console.scrape import ScrapeError, metrics_endpoint
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.streams.internal import Topics
 from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.opening import open_namespace
 from tests.support.monitored import fetch, findings, view
 from tests.support.scale import scaled
+from tests.support.waiting import until
 
 
 async def create_ledgers(client, ids):
@@ -215,3 +219,47 @@ async def test_a_hanging_disk_and_an_expiring_certificate_are_shown(monitored, m
     data = await view(f"{await monitored.console()}api/cluster", lambda data: data["bookies"])
     assert (data["bookies"][0]["state"], data["status"]["health"]) == ("disk hangs", "danger")
     assert findings(data) >= {"disk-stalled", "certificate-expiry"}
+
+
+async def test_the_console_shows_exactly_the_findings_of_doctor(monitored):
+    await monitored.bookie("b1")
+    await monitored.bookie("b2")
+    client = await monitored.client()
+    admin, driver = Admin(client), client.context.driver.unwrapped
+    await create_ledgers(client, range(4))
+    confined = LedgerMetadata(9, 1, 1, 1, {0: ("b1",)}, custom_metadata=BookieGroups("ssd").metadata())
+    await driver.ledgers.create(9, confined.close(9, 100))
+    await driver.underreplication.mark(2, ["b0"])
+    await driver.underreplication.disable()
+    namespace = await open_namespace("/other", client=client, create=True)  # which the console does not browse
+    await Topics(namespace).create("orders", 2)
+    url = f"{await monitored.console()}api/cluster"
+
+    async def same_findings():
+        expected = [each.as_json() for each in (await admin.diagnose()).findings]
+        shown = (await view(url))["findings"]
+        return ageless(shown) == ageless(expected) and {each["name"] for each in shown}
+
+    def ageless(found):
+        return [each | {"what": each["what"].partition(", the oldest")[0]} for each in found]
+
+    names = await until(same_findings, "the console agrees with doctor", pause=0.2)
+    assert names >= {"unreadable", "marked", "repair-disabled", "outside-groups", "small-groups", "partitions-offline"}
+    await Topics(namespace).delete("orders")
+    assert "partitions-offline" not in await until(same_findings, "the console follows the deletion", pause=0.2)
+
+
+async def test_streams_are_checked_only_while_a_page_is_open(monitored, monkeypatch):
+    passes = []
+
+    async def check(*_, **__):
+        passes.append(None)
+        return []
+
+    monkeypatch.setattr(monitor, "stream_findings", check)
+    monkeypatch.setattr(monitor, "IDLE_SECONDS", -1)
+    url = f"{await monitored.console(interval=0.02)}api/cluster"
+    await view(url, lambda data: len(data["history"]) > 10)
+    assert len(passes) == 1
+    monkeypatch.setattr(monitor, "IDLE_SECONDS", 600)
+    await view(url, lambda _: len(passes) > 1)

@@ -192,7 +192,7 @@ function ledger(data) {
       tile("Created", ...date(data.created_ms).split(" "))),
     data.mark && card("Queued for repair", data.mark.worker ? `Locked by ${data.mark.worker}` : "Waiting for a worker",
       `Missing replicas: ${data.mark.missing.join(", ") || "none named"}`),
-    card("Fragments", withCommands(`From the metadata. Check an entry with \`bookkeeper shell why ${data.id} ENTRY\``),
+    card("Fragments", withCommands(`From the metadata. Check an entry with \`bookkeeper ledger why ${data.id} ENTRY\``),
       h("div.fragments", table(data.members, [["Bookie", member], ...columns]))),
     data.custom.length > 0 && card("Custom metadata", "", table(data.custom, [
       ["Key", ([key]) => key, "payload"],
