@@ -188,7 +188,7 @@ async def test_the_doctor_says_what_is_wrong(uri: str, tmp_path: Path) -> None:
         "repair-disabled",
         "warning",
     )
-    assert "-enable" in found["findings"][0]["advice"]
+    assert "bookkeeper repair resume" in found["findings"][0]["advice"]
     assert (len(found["bookies"]["writable"]), found["bookies"]["gone"]) == (3, [])
     assert found["ledgers"]["count"] >= 1
     assert (await run("ledger", "delete", ledger_id, "--force", uri=uri)).code == 0

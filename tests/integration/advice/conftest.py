@@ -15,6 +15,6 @@ async def op(tmp_path, monkeypatch, request):
     monkeypatch.setattr(refill, "MAX_ROUND_SECONDS", 1.0)
     async with AsyncExitStack() as stack:
         operator = Operator(tmp_path, stack)
-        await operator.run("shell initnewcluster")
+        await operator.run("metadata init")
         yield operator
     assert operator.followed >= getattr(request.function, "findings", set())

@@ -28,15 +28,15 @@ async def test_a_lost_bookie_is_replaced_by_autorecovery(op):
         await store.underreplication.disable()
         await store.underreplication.mark(ledger_id, [lost.id])
     await lost.stop()
-    await (await op.advice("last-copy")).run("shell autorecovery -enable")
-    await (await op.advice("marked")).run("shell queryautorecoverystatus")
+    await (await op.advice("last-copy")).run("repair resume")
+    await (await op.advice("marked")).run("repair status")
     assert "autorecovery is off" in (await op.findings())["no-auditor"]["what"]
     await (await op.advice("no-auditor")).start("autorecovery", "--conf", other.conf)
     await op.gone("no-auditor")
-    await (await op.advice("under-replicated")).run("shell triggeraudit")
+    await (await op.advice("under-replicated")).run("repair audit")
     await op.add()  # not earlier, or repair could finish before that advice is read
-    await (await op.advice("long-delay")).run("shell lostbookierecoverydelay", SECONDS=0)
-    await (await op.advice("lost-bookies")).run("shell decommissionbookie", BOOKIE=lost.id)
+    await (await op.advice("long-delay")).run("repair delay", SECONDS=0)
+    await (await op.advice("lost-bookies")).run("bookies decommission", BOOKIE=lost.id)
     await op.cured()
 
 
@@ -46,9 +46,9 @@ async def test_a_lost_bookie_is_replaced_without_autorecovery(op):
     await op.write(2)
     await op.add()
     await lost.stop()
-    await op.run("shell autorecovery -disable")
-    await (await op.advice("repair-disabled")).run("shell autorecovery")
-    await (await op.advice("lost-bookies")).run("shell recover", BOOKIE=lost.id)
+    await op.run("repair pause")
+    await (await op.advice("repair-disabled")).run("repair resume")
+    await (await op.advice("lost-bookies")).run("repair recover", BOOKIE=lost.id)
     await op.cured("last-copy")
 
 
@@ -57,13 +57,13 @@ async def test_a_lost_bookie_is_replaced_without_autorecovery(op):
 async def test_cookies_are_repaired_and_follow_their_directories(op, engine):
     async def repair(code=0):
         node.configure()
-        return (await op.run("shell repair-cookie --conf", node.conf, code=code)).output
+        return (await op.run("disks repair-cookie --conf", node.conf, code=code)).output
 
     node = await op.add(disks=2, ledgerStorageClass=engine)
     for closed in (True, False, False):
         await op.write(closed=closed)
     await op.run("shell cookie_delete", node.id)
-    await (await op.advice("no-cookie")).run("shell repair-cookie", "--conf", node.conf)
+    await (await op.advice("no-cookie")).run("disks repair-cookie", "--conf", node.conf)
     await node.stop()
     await (stranger := await op.add(disks=2, ledgerStorageClass=engine)).stop()
     first, second = node.disks
@@ -94,7 +94,7 @@ async def test_an_outdated_copy_at_a_new_path_denies_no_entry(op):
     await node.stop()
     node.disks = [copy]
     node.configure()
-    await op.run("shell repair-cookie --conf", node.conf)
+    await op.run("disks repair-cookie --conf", node.conf)
     await node.start()
     assert node.bookie.storage.is_limbo(ledger_id)
 
@@ -114,7 +114,7 @@ async def test_a_full_bookie_gets_another_disk(op):
     node.disks.append(op.root / "added")
     node.disks[1].mkdir()
     node.configure()
-    await advice.run("shell expand-storage", "--conf", node.conf)
+    await advice.run("disks add", "--conf", node.conf)
     await node.start()
     assert any(node.disks[1].glob("current/*.log"))
     await op.cured("read-only")

@@ -22,7 +22,7 @@ async def without_a_disk(op):
         await op.write(closed=closed)
     await node.stop()
     node.disks[1].rename(op.root / "away")
-    await op.run("shell remove-disk", node.disks[1], "--conf", node.conf)
+    await op.run("disks remove", node.disks[1], "--conf", node.conf)
     await node.start()
     return node, node.disks[1]
 
@@ -31,11 +31,11 @@ async def without_a_disk(op):
 async def test_a_failed_disk_is_read_before_anything_is_given_up(op):
     node, disk = await without_a_disk(op)
     advice = await op.advice("entries-lost")
-    assert not re.search("--apply|delete|remove-disk|new", advice.text + (await op.advice("disk-failed")).text)
+    assert not re.search("--apply|delete|disks remove|new", advice.text + (await op.advice("disk-failed")).text)
     assert "skipped 2" in (await op.run("losses --all --apply", code=1)).output
     await node.stop()
     (op.root / "away").rename(disk)
-    await advice.run("shell restore-disk", "--conf", node.conf, DIRECTORY=disk)
+    await advice.run("disks restore", "--conf", node.conf, DIRECTORY=disk)
     await node.start()
     advice = await op.advice("entries-lost")  # nothing proves that the open ledger's last entries are back
     assert "plan: close it at entry 5" in (await advice.run("losses", code=1)).output
@@ -52,13 +52,13 @@ async def test_old_files_that_the_bookie_cannot_place_are_read_by_a_command(op, 
     shutil.rmtree(disk / "current/locations")
     with monkeypatch.context() as patch:
         patch.setattr(Salvage, "drain", interrupted)
-        await op.run("shell restore-disk", disk, "--conf", node.conf, code=1)
+        await op.run("disks restore", disk, "--conf", node.conf, code=1)
     await node.start()
     await op.advice("entries-lost")
     advice = await op.advice("old-files")
     assert f"the disk {disk} of {node.id} may hold entries" in " ".join((await op.run("losses", code=1)).output.split())
     await node.stop()
-    await advice.run("shell restore-disk", "--conf", node.conf, DIRECTORY=disk)
+    await advice.run("disks restore", "--conf", node.conf, DIRECTORY=disk)
     await node.start()
     await op.gone("old-files")
     await op.advice("entries-lost")
@@ -79,11 +79,11 @@ async def test_a_disk_that_was_declared_gone_still_returns_its_entries(op):
     closed, emptied = json.loads((await op.run(f"losses --all --apply --json --gone {node.id}:{disk}")).stdout)
     assert (closed["lost"], emptied["last_entry"]) == ([[0, 5]], -1)
     await op.gone("entries-lost", "bookie-refilling")
-    assert "has accepted" in (await op.run("shell why", closed["ledger"], 0, code=1)).output
+    assert "has accepted" in (await op.run("ledger why", closed["ledger"], 0, code=1)).output
     advice = await op.advice("disk-failed")
     await node.stop()
     (op.root / "away").rename(disk)
-    said = (await advice.run("shell restore-disk", "--conf", node.conf, DIRECTORY=disk)).output
+    said = (await advice.run("disks restore", "--conf", node.conf, DIRECTORY=disk)).output
     assert f"ledgers {emptied['ledger']} were closed without some of them" in said
     await node.start()
     op.ledgers.remove(emptied["ledger"])

@@ -1,4 +1,4 @@
-"""What follows from what is seen of a cluster."""
+"""The checks of `doctor`, and the inspection that they are based on."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from typer.testing import CliRunner
 
 from bookkeeper import BookieGroups
 from bookkeeper.autorecovery.daemon import connected
 from bookkeeper.bookie.node.disk_report import DiskReport
 from bookkeeper.bookie.node.health import Health
 from bookkeeper.bookie.node.identity import registration
-from bookkeeper.cli.shell import COMMANDS
+from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks import CHECKS, run_checks
 from bookkeeper.doctor.checks.repair import repair_needs_space
@@ -67,7 +68,7 @@ def ledgers(draw: st.DrawFn) -> LedgerMetadata:
 
 
 @given(ledgers(), st.sets(st.sampled_from(BOOKIES)))
-def test_copies_are_those_of_the_entry_that_has_the_fewest(record: LedgerMetadata, there: set[BookieId]) -> None:
+def test_the_replica_count_is_that_of_the_entry_with_the_fewest(record: LedgerMetadata, there: set[BookieId]) -> None:
     """Counted entry by entry; an open ledger may have any number of entries in its last ensemble."""
     distribution = Distribution(*record.quorums)
     end = record.last_entry_id + 1 if record.closed else max(record.ensembles) + 10
@@ -84,7 +85,7 @@ def test_copies_are_those_of_the_entry_that_has_the_fewest(record: LedgerMetadat
     assert quorum_coverage(record.write_quorum, record.ack_quorum) >= 1
 
 
-def test_ledgers_are_sorted_by_what_there_is_to_say() -> None:
+def test_ledgers_are_classified_by_their_available_replicas() -> None:
     found = LedgerStats()
     everything = frozenset(BOOKIES)
     closed = ledger({0: (A, B, C)}, 3, 2, last=9)
@@ -191,7 +192,7 @@ def test_a_sound_cluster_has_no_findings() -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_what_is_wrong_is_found_and_nothing_else(name: str) -> None:
+def test_each_problem_gives_exactly_its_finding(name: str) -> None:
     snapshot, severity = CASES[name]
     (finding,) = run_checks(snapshot)
     assert (finding.name, finding.severity) == (name, severity)
@@ -199,14 +200,15 @@ def test_what_is_wrong_is_found_and_nothing_else(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_what_the_doctor_advises_can_be_typed(name: str) -> None:
+def test_advice_names_existing_commands_in_their_plain_spelling(name: str) -> None:
     (finding,) = run_checks(CASES[name][0])
-    for verb in re.findall(r"`(?:bookkeeper shell )?([a-z]+_[a-z]+|(?<=shell )[\w-]+)", finding.advice):
-        assert verb in COMMANDS
+    for words in re.findall(r"`bookkeeper ([a-z][a-z_ -]*?)(?: -| [A-Z]|`)", finding.advice):
+        assert CliRunner().invoke(app, [*words.split(), "--help"]).exit_code == 0, words
+        assert not words.startswith("shell") or words in ("shell cookie_delete", "shell ledgermetadata")
 
 
 @pytest.mark.parametrize("name", ["slow-bookies", "nearly-full"])
-def test_from_where_on_a_bookie_is_worth_a_warning_can_be_said(name: str) -> None:
+def test_a_higher_threshold_silences_the_warning(name: str) -> None:
     assert run_checks(replace(CASES[name][0], thresholds=Thresholds(disk_full=1, slow_seconds=600))) == []
 
 
@@ -254,7 +256,7 @@ def test_the_worst_comes_first_and_ledgers_are_named() -> None:
     assert findings[2].severity is Severity.WARNING  # as bookies are lost
 
 
-async def test_a_cluster_is_seen_as_it_is(tmp_path: Path) -> None:
+async def test_an_inspection_reads_bookies_ledgers_and_marks(tmp_path: Path) -> None:
     cluster = FakeCluster(4, f"sqlite://{tmp_path}/metadata.db")
     await cluster.start()
     async with connected(RealRuntime(), ServerConfiguration.from_mapping({}), cluster.uri) as (driver, client):

@@ -20,7 +20,7 @@ def not_initialised(snapshot: Snapshot) -> Finding | None:
         Severity.DANGER,
         "there is no cluster in this metadata store",
         "check the address. If a cluster was here and the store has lost its data, run `bookkeeper metadata restore "
-        "FILE` (see docs/backup.md). Only for a new cluster, run `bookkeeper shell initnewcluster`",
+        "FILE` (see docs/backup.md). Only for a new cluster, run `bookkeeper metadata init`",
     )
 
 
@@ -51,9 +51,9 @@ def lost_bookies(snapshot: Snapshot) -> Finding | None:
         return None
     empty = snapshot.down - snapshot.ledgers.bookies if snapshot.ledgers.count else ()
     if snapshot.auditor is not None and snapshot.repair_enabled:
-        removal = "`bookkeeper shell decommissionbookie -bookieid BOOKIE`"
+        removal = "`bookkeeper bookies decommission BOOKIE`"
     else:
-        removal = "`bookkeeper shell recover BOOKIE --deleteCookie`"
+        removal = "`bookkeeper repair recover BOOKIE --deleteCookie`"
     return Finding(
         "lost-bookies",
         Severity.WARNING,
@@ -71,7 +71,7 @@ def no_cookie(snapshot: Snapshot) -> Finding | None:
         "no-cookie",
         Severity.WARNING,
         f"registered, but without a cookie: {listed(found)}",
-        "these bookies cannot restart until the cookie is restored: run `bookkeeper shell repair-cookie` on each",
+        "these bookies cannot restart until the cookie is restored: run `bookkeeper disks repair-cookie` on each",
     )
 
 

@@ -7,7 +7,7 @@ from ..findings import Finding, Severity
 from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
 
-RESTORE_DISK = "bookkeeper shell restore-disk DIRECTORY"
+RESTORE_DISK = "bookkeeper disks restore DIRECTORY"
 
 
 def refilling(snapshot: Snapshot) -> Finding | None:
@@ -109,7 +109,7 @@ def disk_failed(snapshot: Snapshot) -> Finding | None:
     if snapshot.refilling:
         advice += ". Keep its files: they may have the only copy of some entries"
     else:
-        advice += ", or a new one. To do without it, run `bookkeeper shell remove-disk DIRECTORY`"
+        advice += ", or a new one. To do without it, run `bookkeeper disks remove DIRECTORY`"
     return Finding(
         "disk-failed",
         Severity.WARNING,
@@ -201,7 +201,7 @@ def _disk_remedy(disk: DiskReport) -> str:
         return "keep the files from before a disk failure: they may have the only copy of some entries"
     if disk.kinds == ["journal"]:
         return "never delete journal files: they go once the ledger disks have space for their entries"
-    return "add a disk with `bookkeeper shell expand-storage`, or delete ledgers"
+    return "add a disk with `bookkeeper disks add`, or delete ledgers"
 
 
 def nearly_full(snapshot: Snapshot) -> Finding | None:

@@ -169,10 +169,10 @@ def _ledgers(tally: LedgerTally, severity: Severity, name: str, what: str, advic
 
 def _repair_advice(snapshot: Snapshot) -> str:
     if not snapshot.repair_enabled:
-        return "enable autorecovery: `bookkeeper shell autorecovery -enable`"
+        return "enable autorecovery: `bookkeeper repair resume`"
     if snapshot.auditor is None:
         return "restart the lost bookies, or run `bookkeeper autorecovery` to re-replicate their ledgers"
     missed = snapshot.down & snapshot.ledgers.bookies
     if len(missed) > len(snapshot.available):  # the auditor suspects a partition
-        return "autorecovery waits while most bookies are down: restart them, or run `bookkeeper shell triggeraudit`"
-    return "autorecovery re-replicates them after the recovery delay; `bookkeeper shell triggeraudit` starts now"
+        return "autorecovery waits while most bookies are down: restart them, or run `bookkeeper repair audit`"
+    return "autorecovery re-replicates them after the recovery delay; `bookkeeper repair audit` starts now"

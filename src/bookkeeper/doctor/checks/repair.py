@@ -37,7 +37,7 @@ def repair_disabled(snapshot: Snapshot) -> Finding | None:
         "repair-disabled",
         Severity.WARNING,
         "autorecovery is disabled",
-        "`bookkeeper shell autorecovery -enable` when maintenance is over",
+        "`bookkeeper repair resume` when maintenance is over",
     )
 
 
@@ -48,7 +48,7 @@ def long_delay(snapshot: Snapshot) -> Finding | None:
         "long-delay",
         Severity.NOTE,
         f"re-replication starts only {duration(snapshot.delay)} after a bookie is lost",
-        "`bookkeeper shell lostbookierecoverydelay -set SECONDS` if that is too long",
+        "`bookkeeper repair delay --set SECONDS` if that is too long",
     )
 
 
@@ -61,7 +61,7 @@ def marked(snapshot: Snapshot) -> Finding | None:
         Severity.WARNING if age > OLD_MARK_SECONDS else Severity.NOTE,
         f"{counted(snapshot.marked.count, 'ledger')} marked for repair"
         + (f", the oldest for {duration(age)}" if age else ""),
-        "start any bookie that is down. `bookkeeper shell queryautorecoverystatus` shows the progress; if there is "
+        "start any bookie that is down. `bookkeeper repair status` shows the progress; if there is "
         "none, check that autorecovery is running and has enough writable bookies",
     )
 

@@ -64,7 +64,7 @@ class Operator:
             bookie = self._cluster.bookie_id(name)
             if bookie in diagnosis.snapshot.down:
                 await self._bring_back(name)
-            elif RESTORE_DISK in advice and bookie in diagnosis.snapshot.health:
+            elif "`bookkeeper disks restore" in advice and bookie in diagnosis.snapshot.health:
                 for root in self._directories_named(name, diagnosis):
                     await self._end_substitution(name, root)
         if f"bookkeeper {LOSSES}" in advice or self._rng.random() < 0.3:  # the command must be safe at any time
@@ -77,7 +77,7 @@ class Operator:
         return [each for each in self._cluster.config(name).ledgerDirectories if each in (*health.substitutes, *stayed)]
 
     def _delete_damaged_files(self, diagnosis: Diagnosis) -> None:
-        """Delete the unreadable old logs that `restore-disk` has left, as `doctor` allows if it finds nothing else."""
+        """Delete the unreadable old logs that `disks restore` has left, as `doctor` allows if it finds nothing else."""
         for bookie, health in diagnosis.snapshot.health.items():
             disk = self._cluster.machine(bookie.partition(":")[0]).disk
             folders = tuple(f"{folder}/" for each in health.old_files.values() for folder in each)
