@@ -27,12 +27,12 @@ def problems(record: LedgerMetadata | CorruptMetadata, available: Collection[Boo
         return ["corrupt-metadata"]
     if all(bookie in available for members in record.ensembles.values() for bookie in members):
         return []
-    copies = replicas_left(record, available)
+    replicas = replicas_left(record, available)
     conditions = {
-        "unreadable": copies.fewest == 0,
-        "unrecoverable": not copies.recoverable,
-        "last-copy": 1 == copies.fewest < record.write_quorum,
-        "under-replicated": 1 < copies.fewest < record.write_quorum,
+        "unreadable": replicas.fewest == 0,
+        "unrecoverable": not replicas.recoverable,
+        "last-copy": 1 == replicas.fewest < record.write_quorum,
+        "under-replicated": 1 < replicas.fewest < record.write_quorum,
     }
     return [name for name, holds in conditions.items() if holds]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
@@ -53,14 +53,9 @@ class Streams:
             namespace = await self.namespace(request)
         except NamespaceNotBoundError:
             return {"namespaces": self.allowed, "streams": [], "next": None}
-        query = request.parameters.get("q", "").strip().lower()
-        names = [name for name in await self._names(namespace) if query in name.lower()]
-        names = names[bisect_left(names, request.parameters.get("start", "")) :]
-        return {
-            "namespaces": self.allowed,
-            "streams": await concurrently(self._row(namespace, name) for name in names[:PAGE_SIZE]),
-            "next": names[PAGE_SIZE] if len(names) > PAGE_SIZE else None,
-        }
+        names, following = page_of(await self._names(namespace), request)
+        rows = await concurrently(self._row(namespace, name) for name in names)
+        return {"namespaces": self.allowed, "streams": rows, "next": following}
 
     async def detail(self, request: Request) -> dict[str, Any]:
         namespace, name = await self.namespace(request), request.parameters.get("name", "")
@@ -149,6 +144,14 @@ class Streams:
         if task is None or (task.done() and (task.exception() or task.result()[0] < now())):
             task = self._listings[namespace] = self._tasks.spawn(listing(), name=namespace.path)
         return (await asyncio.shield(task))[1]
+
+
+def page_of(ordered: Iterable[str], request: Request) -> tuple[list[str], str | None]:
+    """Return a page of the sorted names that contain `q`, and the first name of the next page."""
+    query = request.parameters.get("q", "").strip().lower()
+    names = [name for name in ordered if query in name.lower()]
+    names = names[bisect_left(names, request.parameters.get("start", "")) :]
+    return names[:PAGE_SIZE], names[PAGE_SIZE] if len(names) > PAGE_SIZE else None
 
 
 async def part(work: Awaitable[Any], timeout: float | None = None) -> dict[str, Any]:

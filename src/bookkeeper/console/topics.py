@@ -6,9 +6,8 @@ Offsets, groups and lag need bookies. They fail separately, so that topics are s
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from .. import Namespace
@@ -31,7 +30,7 @@ from ..streams.internal import (
 )
 from ..web.messages import Request
 from .monitor import Monitor
-from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, part
+from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, page_of, part
 
 PARTITIONS_PER_PAGE = 100
 MAX_GROUPS_AGE_SECONDS = 30.0
@@ -52,7 +51,7 @@ class TopicViews:
         except NamespaceNotBoundError:
             return {"namespaces": self._streams.allowed, "topics": [], "brokers": [], "next": None}
         catalog, brokers = Topics(namespace), await read_brokers(namespace)
-        names, following = _page(await catalog.names(), request)
+        names, following = page_of(await catalog.names(), request)
         stored = [topic for topic in (await catalog.stored()).values() if topic.name != OFFSETS_TOPIC]
         led = Counter(leader for topic in stored for leader in topic.leaders)
 
@@ -105,7 +104,7 @@ class TopicViews:
         except NamespaceNotBoundError:
             return {"namespaces": self._streams.allowed, "groups": [], "next": None}
         groups = await self._all_groups(namespace)
-        names, following = _page(groups, request)
+        names, following = page_of(groups, request)
         rows = await _group_rows(namespace, {name: groups[name] for name in names})
         return {"namespaces": self._streams.allowed, "groups": rows, "next": following}
 
@@ -137,13 +136,6 @@ class TopicViews:
             age = min(MAX_GROUPS_AGE_SECONDS, LISTING_PAUSE_FACTOR * (self._now() - started))
             self._groups[namespace] = self._now() + age, groups
         return self._groups[namespace][1]
-
-
-def _page(ordered: Iterable[str], request: Request) -> tuple[list[str], str | None]:
-    query = request.parameters.get("q", "").strip().lower()
-    names = [name for name in ordered if query in name.lower()]
-    names = names[bisect_left(names, request.parameters.get("start", "")) :]
-    return names[:PAGE_SIZE], names[PAGE_SIZE] if len(names) > PAGE_SIZE else None
 
 
 def _summary(topic: Topic, brokers: Container[int]) -> dict[str, Any]:

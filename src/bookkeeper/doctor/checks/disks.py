@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+
 from ...bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
+from ...bookie.node.health import Health
 from ..findings import Finding, Severity
 from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
@@ -27,7 +30,7 @@ def entries_lost(snapshot: Snapshot) -> Finding | None:
     if not stuck:
         return None
     steps = [restart_advice(snapshot)] if snapshot.ledgers.bookies - snapshot.available else []
-    if disks := _failed_disks(snapshot):
+    if disks := _directories(snapshot, lambda health: health.substitutes):
         steps.append(
             f"the failed disks of {disks} may still hold them: make each readable at its old path, and the bookie "
             f"copies from it. If this stays, stop the bookie and run `{RESTORE_DISK}`"
@@ -65,42 +68,38 @@ def entries_damaged(snapshot: Snapshot) -> Finding | None:
     )
 
 
+def _directories(snapshot: Snapshot, select: Callable[[Health], Collection[str]]) -> str:
+    """List the bookies for which `select` finds directories in the health report: `b1 (/d1, /d2), b2 (/d1)`."""
+    reports = sorted(snapshot.health.items())
+    return ", ".join(f"{bookie} ({', '.join(select(health))})" for bookie, health in reports if select(health))
+
+
 def disk_stalled(snapshot: Snapshot) -> Finding | None:
-    found = [
-        f"{bookie} ({', '.join(each.stalled)})" for bookie, each in sorted(snapshot.health.items()) if each.stalled
-    ]
-    if not found:
+    if not (found := _directories(snapshot, lambda health: health.stalled)):
         return None
     return Finding(
         "disk-stalled",
         Severity.DANGER,
-        f"a disk hangs on {', '.join(found)}: its syncs do not return",
+        f"a disk hangs on {found}: its syncs do not return",
         "check the disk and the kernel's log. The bookie continues by itself when the disk responds; if it does not, "
         "kill the bookie. With other ledger disks it can restart without this one; otherwise autorecovery replaces it",
     )
 
 
 def journal_failed(snapshot: Snapshot) -> Finding | None:
-    reports = sorted(snapshot.health.items())
-    found = [f"{bookie} ({', '.join(each.failed_journals)})" for bookie, each in reports if each.failed_journals]
-    if not found:
+    if not (found := _directories(snapshot, lambda health: health.failed_journals)):
         return None
     return Finding(
         "journal-failed",
         Severity.DANGER,
-        f"the journal of {', '.join(found)} has failed: the bookie only serves reads, and cannot be fenced",
+        f"the journal of {found} has failed: the bookie only serves reads, and cannot be fenced",
         "the bookie continues by itself when the disk works again. Otherwise stop it cleanly, and follow 'Replace a "
         "disk' in docs/failures.md",
     )
 
 
-def _failed_disks(snapshot: Snapshot) -> str:
-    reports = sorted(snapshot.health.items())
-    return ", ".join(f"{bookie} ({', '.join(each.substitutes)})" for bookie, each in reports if each.substitutes)
-
-
 def disk_failed(snapshot: Snapshot) -> Finding | None:
-    if not (disks := _failed_disks(snapshot)):
+    if not (disks := _directories(snapshot, lambda health: health.substitutes)):
         return None
     advice = (
         "a bookie that gave up a disk by itself also takes it back when it works again. Otherwise stop the bookie, "
@@ -158,17 +157,12 @@ def disk_waiting(snapshot: Snapshot) -> Finding | None:
 
 
 def out_of_inodes(snapshot: Snapshot) -> Finding | None:
-    found = [
-        f"{bookie} ({', '.join(each.without_inodes)})"
-        for bookie, each in sorted(snapshot.health.items())
-        if each.without_inodes
-    ]
-    if not found:
+    if not (found := _directories(snapshot, lambda health: health.without_inodes)):
         return None
     return Finding(
         "out-of-inodes",
         Severity.WARNING,
-        f"almost no inodes are free on {', '.join(found)}",
+        f"almost no inodes are free on {found}",
         "remove files that are not the bookie's (`df -i`), or delete ledgers; the bookie becomes writable by itself",
     )
 
