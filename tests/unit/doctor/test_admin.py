@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper import connect, open_namespace
 from bookkeeper.administration.admin import connect_admin
-from bookkeeper.administration.backup.files import verify_backup
+from bookkeeper.administration.backup.files import replace_backup, verify_backup
 from bookkeeper.cli.session import driver_of
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import (
@@ -121,6 +121,25 @@ async def test_a_cancelled_backup_leaves_only_the_previous_one(cluster):
         await asyncio.ensure_future(cluster.back_up(progress=cancel_in("writing records")))
     assert cluster.files() == before
     assert (await cluster.back_up()).namespaces == ("/streams",)
+
+
+async def test_a_backup_deletes_the_files_of_killed_backups_but_not_of_running_ones(cluster):
+    cluster.file.with_name(".backup.killed.partial").write_bytes(b"half")
+    paused, resume = asyncio.Event(), asyncio.Event()
+
+    async def write_slowly(file):
+        file.write(cluster.file.read_bytes())
+        file.flush()
+        paused.set()
+        await resume.wait()
+
+    await cluster.back_up()
+    assert list(cluster.files()) == ["backup"]
+    running = asyncio.ensure_future(replace_backup(cluster.runtime, cluster.file, write_slowly))
+    await paused.wait()
+    await cluster.back_up()
+    resume.set()
+    assert await running == verify_backup(cluster.file)
 
 
 async def test_a_cancelled_restore_is_completed_with_the_same_or_a_new_plan(cluster):

@@ -6,6 +6,8 @@ back. Syncing and verifying run on a worker thread, because the process may also
 
 from __future__ import annotations
 
+import fcntl
+import glob
 import os
 import tempfile
 from collections import Counter
@@ -99,7 +101,8 @@ def verify(file: BinaryIO) -> BackupInfo:
     header, namespaces, counts = read_header(file), [], Counter[str]()
     for line in read_lines(file):
         if isinstance(line, Ledger):
-            counts.update(ledgers=1, open_ledgers=line.open)
+            counts["ledgers"] += 1
+            counts["open_ledgers"] += line.open
         elif isinstance(line, Cookie):
             counts["bookies"] += 1
         elif isinstance(line, TreeNode) and line.path == line.namespace:
@@ -108,22 +111,35 @@ def verify(file: BinaryIO) -> BackupInfo:
             with suppress(StreamMetadataError):  # a newer format is restored all the same
                 counts["topics"] += len(decode_topics(line.data, line.path).keys() - {OFFSETS_TOPIC})
     assert isinstance(line, End)
-    totals = (int(counts[name]) for name in ("ledgers", "open_ledgers", "bookies", "topics"))
-    return BackupInfo(header.instance_id, header.time_ms, line.sha256, tuple(namespaces), *totals)
+    return BackupInfo(
+        header.instance_id, header.time_ms, line.sha256, tuple(namespaces), skipped_namespaces=(), **counts
+    )
 
 
 async def replace_backup(runtime: Runtime, path: Path, write: Callable[[BinaryIO], Awaitable[None]]) -> BackupInfo:
     """Let `write` fill a new file, verify it, and atomically rename it to `path`. On failure, remove the new file."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback((worker := runtime.workers("backup")).close)
+        _remove_abandoned(path)
         descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
         stack.callback(Path(temporary).unlink, missing_ok=True)
         with os.fdopen(descriptor, "w+b") as file:
+            with suppress(OSError):  # a file system without locks keeps abandoned files
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             await write(file)
             info = await worker.submit(_sync_and_verify, file)
-        runtime.files.rename(temporary, str(path))
+            runtime.files.rename(temporary, str(path))
         await worker.submit(runtime.files.fsync_dir, str(path.parent))
     return info
+
+
+def _remove_abandoned(path: Path) -> None:
+    """Delete the temporary files of killed backups to `path`. A running backup locks its file before writing to it."""
+    for each in path.parent.glob(f".{glob.escape(path.name)}.*.partial"):
+        with suppress(OSError), each.open("r+b") as file:
+            if each.stat().st_size:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                each.unlink()
 
 
 def _sync_and_verify(file: BinaryIO) -> BackupInfo:
