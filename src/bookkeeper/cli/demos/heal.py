@@ -25,13 +25,10 @@ import bookkeeper
 
 from ...autorecovery.checker import digest_of
 from ...autorecovery.fragments import fragments_of
-from ...autorecovery.manual import ledgers_of
 from ...client.client import BookKeeper
 from ...client.reads.replicas import Copy, Replicas
 from ...client.writer import LedgerWriter
 from ...errors import DataUnknownError
-from ...metadata import open_driver
-from ...metadata.api import MetadataDriver
 from ...processes.cluster import BookieProcess, LocalCluster
 from ...runtime import Runtime
 from ...types import BookieId
@@ -96,7 +93,7 @@ class _Demo:
     runtime: Runtime
     cluster: LocalCluster
     client: BookKeeper
-    driver: MetadataDriver
+    admin: bookkeeper.Admin
     contents: dict[int, list[bytes]] = field(default_factory=dict)
     """The expected entries, by ledger id."""
 
@@ -112,16 +109,16 @@ class _Demo:
 
     async def count_ledgers_on(self, bookie: BookieId) -> int:
         """Count the ledgers whose ensembles include a bookie."""
-        return len([record async for record in ledgers_of(self.driver, (bookie,))])
+        return len(await self.admin.repair.affected_ledgers([bookie]))
 
     async def marked(self) -> int:
-        return len([mark async for mark in self.driver.underreplication.list()])
+        return len(await self.admin.repair.under_replicated(workers=False))
 
     async def compare_all_copies(self) -> int:
         """Read every copy of every entry of the closed ledgers; returns how many. Raises `DemoFailure`."""
         copies = 0
         for ledger_id, expected in self.contents.items():
-            metadata = (await self.driver.ledgers.read(ledger_id)).value
+            metadata = await self.admin.ledgers.metadata(ledger_id)
             if metadata.last_entry_id != len(expected) - 1:
                 raise DemoFailure(f"ledger {ledger_id} ends at {metadata.last_entry_id}, not at {len(expected) - 1}")
             replicas = Replicas(self.client.context, metadata, digest_of(metadata))
@@ -152,10 +149,11 @@ async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int],
 
 @contextlib.asynccontextmanager
 async def _stage(runtime: Runtime, directory: Path) -> AsyncIterator[_Demo]:
-    async with LocalCluster(runtime, directory / "cluster", 5, settings=SETTINGS) as cluster:
-        driver = open_driver(cluster.uri, runtime)
-        async with bookkeeper.connect(runtime=runtime, driver=driver) as client:
-            yield _Demo(runtime, cluster, client, driver)
+    async with (
+        LocalCluster(runtime, directory / "cluster", 5, settings=SETTINGS) as cluster,
+        bookkeeper.connect(cluster.uri, runtime=runtime) as client,
+    ):
+        yield _Demo(runtime, cluster, client, bookkeeper.Admin(client))
 
 
 async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
@@ -216,7 +214,7 @@ async def _lose_one(stage: _Demo, live: _Writer) -> tuple[BookieProcess, float]:
 async def _wipe_one(stage: _Demo, lost: BookieProcess) -> tuple[BookieProcess, float, int]:
     """Wipe a bookie and wait until it refills from its peers. Return it, the elapsed seconds and its entry count."""
     victim = next(bookie for bookie in stage.cluster.bookies if bookie is not lost)
-    await stage.driver.underreplication.disable()  # the bookie will return, so do not re-replicate
+    await stage.admin.repair.pause()  # the bookie will return, so do not re-replicate
     await stage.cluster.terminate(victim)
     for name in ("journal", "ledgers"):
         shutil.rmtree(victim.directory / name)
@@ -225,7 +223,7 @@ async def _wipe_one(stage: _Demo, lost: BookieProcess) -> tuple[BookieProcess, f
     await stage.cluster.restart(victim)
     expected = {}
     for ledger_id in stage.contents:
-        metadata = (await stage.driver.ledgers.read(ledger_id)).value
+        metadata = await stage.admin.ledgers.metadata(ledger_id)
         expected[ledger_id] = sum(
             len([*fragment.holds(index)])
             for fragment in fragments_of(metadata, metadata.last_entry_id)
@@ -245,7 +243,7 @@ async def _wipe_one(stage: _Demo, lost: BookieProcess) -> tuple[BookieProcess, f
 
     await _watch(stage.runtime, left)
     took = stage.runtime.now() - began
-    await stage.driver.underreplication.enable()
+    await stage.admin.repair.resume()
     return victim, took, sum(expected.values())
 
 

@@ -159,6 +159,7 @@ def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[s
         namespace = _uri_of_path(store.cluster.target(), namespace)
     elif not store.cluster.explicit:
         return namespace
+    from ...administration.admin import Admin
     from ...spark.options import ReadOptions
     from ...spark.session import namespace_session, session_once
 
@@ -167,8 +168,8 @@ def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[s
     how = (named.configuration(), named.metadata_timeout)
     with session_once(named.uri, *how) as cluster, namespace_session(namespace, *how) as streams:
         bound = streams.client.client
-        expected = cluster.run(cluster.client.context.driver.instance_id())
-        if streams.run(bound.context.driver.instance_id()) != expected:
+        expected = cluster.run(Admin(cluster.client).cluster.identity()).instance_id
+        if streams.run(Admin(bound).cluster.identity()).instance_id != expected:
             raise ConfigurationError(
                 f"namespace {namespace} belongs to {bound.service_uri}, not to {named.uri}: "
                 "correct --namespace or the cluster; nothing was changed"
