@@ -142,7 +142,9 @@ if TYPE_CHECKING:
     from .streams.retention.policies import StreamPolicy as StreamPolicy
     from .streams.retention.truncation import Retained as Retained
     from .streams.rows.schema import StreamSchema as StreamSchema
+    from .streams.topics.access_admin import AclAdmin as AclAdmin, StoredUser as StoredUser, UserAdmin as UserAdmin
     from .streams.topics.acls import InvalidAclError as InvalidAclError
+    from .streams.topics.credentials import InvalidCredentialError as InvalidCredentialError
     from .streams.topics.errors import (
         GroupNotFoundError as GroupNotFoundError,
         InvalidPartitionsError as InvalidPartitionsError,
@@ -153,6 +155,16 @@ if TYPE_CHECKING:
         TopicExistsError as TopicExistsError,
         TopicLimitError as TopicLimitError,
         TopicNotFoundError as TopicNotFoundError,
+    )
+    from .streams.topics.group_admin import (
+        GroupAdmin as GroupAdmin,
+        GroupInfo as GroupInfo,
+        GroupSummary as GroupSummary,
+    )
+    from .streams.topics.topic_admin import (
+        PartitionInfo as PartitionInfo,
+        TopicAdmin as TopicAdmin,
+        TopicInfo as TopicInfo,
     )
     from .streams.writer import StreamWriter as StreamWriter
     from .types import (
@@ -208,11 +220,15 @@ _LAZY = {
     "streams.retention.policies": "StreamPolicy",
     "streams.retention.truncation": "Retained",
     "streams.rows.schema": "StreamSchema",
+    "streams.topics.access_admin": "AclAdmin StoredUser UserAdmin",
     "streams.topics.acls": "InvalidAclError",
+    "streams.topics.credentials": "InvalidCredentialError",
     "streams.topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
         "TopicError TopicExistsError TopicLimitError TopicNotFoundError"
     ),
+    "streams.topics.group_admin": "GroupAdmin GroupInfo GroupSummary",
+    "streams.topics.topic_admin": "PartitionInfo TopicAdmin TopicInfo",
     "streams.writer": "StreamWriter",
     "types": "BookieId DigestType LedgerState WriteFlag",
     "version": "__version__",

@@ -76,6 +76,8 @@ COMMAND_ROWS = [
     command("topic delete", "{topic} --force", grows=DELETES),
     command("group list"),
     command("group info", "old"),
+    command("group reset", "old --to latest --force"),
+    command("group delete", "old --force"),
     command("acl add", ACL),
     command("acl list"),
     command("acl remove", f"{ACL} --force", prepare=lambda cluster, _: cluster.command("acl", "add", *ACL.split())),

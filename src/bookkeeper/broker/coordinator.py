@@ -169,7 +169,8 @@ class Coordinator:
             return [failed]
 
     async def _run(self) -> None:
-        """Lock the offsets partition, load its groups, and serve them until its writer fails or loses the lock."""
+        """Lock the offsets partition, load its groups, and serve them until its writer fails or loses the lock, or
+        another client asks for the lock to change a group."""
         namespace = self._shared.namespace
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
@@ -185,7 +186,8 @@ class Coordinator:
             for group_id in self.stored:
                 self.group(group_id)
             self._loaded.set()
-            await first_completed([writer.ownership_lost(in_doubt=True), self._maintain(stream, writer)])
+            ended = writer.lock_requested(), writer.ownership_lost(in_doubt=True)
+            await first_completed([*ended, self._maintain(stream, writer)])
         finally:
             self._writer, groups, self.groups, self.stored = None, self.groups, {}, {}
             self._loaded.clear()

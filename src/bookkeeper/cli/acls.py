@@ -8,28 +8,22 @@ from typing import Annotated
 
 import typer
 
-from .. import Namespace
+from .. import InvalidAclError, Namespace
 from ..runtime import Runtime
 from ..streams.internal import (
     CLUSTER_NAME,
-    OPERATIONS,
     WILDCARD,
     Acl,
     AclFilter,
-    Acls,
-    InvalidAclError,
     Operation,
     PatternType,
     Permission,
     ResourceType,
-    parse_address,
-    parse_range,
-    read_brokers,
-    read_stored,
+    check_effective,
 )
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table, sure
-from .stream.common import ForceOption, NamespaceOptions
+from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table
+from .stream.common import ForceOption, NamespaceOptions, confirm
 
 app = typer.Typer(no_args_is_help=True, help="Add, list and remove the ACLs that brokers enforce on Kafka clients.")
 
@@ -60,7 +54,7 @@ class AclOptions:
         try:
             return [known[name.lower().replace("_", "").replace("-", "")] for name in self.operation or ()]
         except KeyError as error:
-            fail(f"there is no operation {error}: use {_labels(Operation)}", EXIT_USAGE)
+            fail(f"there is no operation {error}: use {', '.join(each.label for each in Operation)}", EXIT_USAGE)
 
     def resources(self, pattern: PatternType) -> list[tuple[ResourceType, str, PatternType]]:
         """Return the (type, name, pattern type) of each resource in the options. --prefixed overrides `pattern`."""
@@ -81,45 +75,24 @@ class AclOptions:
         ]
 
 
-def _labels(operations: Iterable[Operation]) -> str:
-    return ", ".join(each.label for each in operations)
-
-
-def _check_effective(acl: Acl) -> None:
-    """Refuse an ACL that Kafka's API accepts although it would never match a request."""
-    kind = acl.resource_type
-    if not acl.principal.startswith("User:") or acl.principal == "User:":
-        raise InvalidAclError(f"--principal expects User:NAME, not {acl.principal!r}")
-    if acl.operation not in (valid := [*OPERATIONS[kind], Operation.ALL]):
-        raise InvalidAclError(f"a {kind.name.lower()} has no operation {acl.operation.label}: use {_labels(valid)}")
-    if WILDCARD in acl.resource_name and (acl.resource_name, acl.pattern_type) != (WILDCARD, PatternType.LITERAL):
-        raise InvalidAclError(
-            "* is a wildcard only as a whole, literal name: for a prefix, omit it and pass --prefixed"
-        )
-    if not (acl.host == WILDCARD or parse_address(acl.host) or parse_range(acl.host)):
-        raise InvalidAclError(f"--host expects an IP address, a range such as 10.0.0.0/8, or *, not {acl.host!r}")
-
-
 def _print(acls: Iterable[Acl]) -> None:
     columns = "principal", "operation", "resource", "name", "pattern", "permission", "host"
     print_table(None, columns, [list(acl.labels().values()) for acl in acls])
 
 
 async def _warn_unless_enforced(namespace: Namespace) -> None:
-    if unprotected := [node.address for node in (await read_brokers(namespace)).values() if not node.acls]:
+    if unprotected := await namespace.acls.unenforced_at():
         print_notice(f"ACLs are not enforced at {', '.join(unprotected)}: set authorizer.class.name on every broker")
 
 
 def _select(at: NamespaceOptions, filters: list[AclFilter]) -> list[Acl]:
-    async def work(namespace: Namespace, _: Runtime) -> frozenset[Acl]:
+    async def work(namespace: Namespace, _: Runtime) -> list[Acl]:
         await _warn_unless_enforced(namespace)
-        stored = await read_stored(Acls(namespace))
-        if inert := sorted({acl.host for acl in stored.inert}):
+        if inert := sorted({acl.host for acl in await namespace.acls.inert()}):
             print_notice(f"some ACLs for {', '.join(inert)} are from release 0.3.0 and match no client: see `doctor`")
-        return stored.acls
+        return await namespace.acls.list(*filters)
 
-    stored = at.run(work)
-    return sorted({acl for each in filters for acl in each.select(stored)})
+    return at.run(work)
 
 
 @app.command()
@@ -136,12 +109,12 @@ def add(given: AclOptions, at: NamespaceOptions) -> None:
             for resource in resources
         ]
         for acl in acls:
-            _check_effective(acl)
+            check_effective(acl)
     except InvalidAclError as error:
         fail(str(error), EXIT_USAGE)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
-        await Acls(namespace).add(acls)
+        await namespace.acls.add(acls)
         await _warn_unless_enforced(namespace)
 
     target = at.target()
@@ -171,7 +144,6 @@ def remove(given: AclOptions, at: NamespaceOptions, force: ForceOption = False) 
     if not (acls := _select(at, given.filters(PatternType.LITERAL, given.permission))):
         fail("no ACL matches: see `bookkeeper acl list`, and pass --prefixed or --deny if the ACL was added with it")
     _print(acls)
-    if not force and not sure(f"Remove {counted(len(acls), 'ACL')} from {target}?"):
-        fail("nothing was changed")
-    at.run(lambda namespace, _: Acls(namespace).discard(acls))
+    confirm(f"Remove {counted(len(acls), 'ACL')} from {target}?", force)
+    at.run(lambda namespace, _: namespace.acls.remove(acls))
     print_notice(f"removed {counted(len(acls), 'ACL')} from {target}")

@@ -3,44 +3,36 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
-from dataclasses import replace
-from functools import partial
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, replace
 from typing import Annotated, Any
 
 import typer
 
-from .. import Namespace
-from ..errors import LockError, NotOwnerError
+from .. import Namespace, TopicError
+from ..errors import IncorrectParameterError, LockError, NotOwnerError
 from ..runtime import Runtime
 from ..streams.internal import (
     MAX_REPLICAS,
-    GroupNotFoundError,
     Node,
     Progress,
-    StoredGroup,
     Topic,
-    TopicError,
-    TopicExistsError,
-    TopicNotFoundError,
-    Topics,
     check_topic_name,
     checked_configs,
     config_warnings,
-    group_progress,
-    groups_lag,
-    partition_offsets,
-    read_brokers,
-    read_groups,
+    offline_partitions,
+    parse_reset_target,
 )
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table, sure
-from .stream.common import ForceOption, NamespaceOptions
+from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table
+from .stream.common import ForceOption, NamespaceOptions, confirm, print_rows
 
 topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter and delete Kafka topics.")
-group_app = typer.Typer(no_args_is_help=True, help="List Kafka consumer groups, and show their members and lag.")
+group_app = typer.Typer(no_args_is_help=True, help="List, inspect, reset and delete Kafka consumer groups.")
 
 TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
+GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The consumers' group.id.")]
 FactorOption = Annotated[
     int | None,
     typer.Option(
@@ -90,12 +82,6 @@ def _report_compaction(topic: Topic, at: NamespaceOptions) -> None:
         print_notice(f"it is not compacted until all brokers are newer than 0.2.0 and you run `{command}`")
 
 
-async def _existing(namespace: Namespace, name: str) -> Topic:
-    if (topic := await Topics(namespace).get(name)) is None:
-        raise TopicNotFoundError(f"there is no topic {name} in {namespace.path}; see `bookkeeper topic list`")
-    return topic
-
-
 @topic_app.command()
 @grouped
 def create(
@@ -110,15 +96,8 @@ def create(
     configs = _parsed(name, config)
 
     async def work(namespace: Namespace, _: Runtime) -> Topic:
-        topics = Topics(namespace)
-        create_it = partial(topics.create, name, partitions, configs, replication_factor=replication_factor)
-        try:
-            return await create_it()
-        except TopicExistsError:
-            await topics.finish(name)  # an earlier command may have been interrupted
-            if exist_ok:
-                return await topics.get(name) or await create_it()
-            raise
+        topics = namespace.topics
+        return await topics.create(name, partitions, configs, exist_ok=exist_ok, replication_factor=replication_factor)
 
     _report(at.run(work, create=True, doing=f"creating {name}"), at)
 
@@ -129,29 +108,24 @@ def list_topics(at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """List the topics, including the streams that clients can use as topics."""
 
     async def work(namespace: Namespace, _: Runtime) -> tuple[list[Topic], dict[int, Node]]:
-        return await Topics(namespace).list(), await read_brokers(namespace)
+        return await namespace.topics.list(), await namespace.topics.brokers()
 
     topics, brokers = at.run(work)
+    found = [(each, offline_partitions(each, brokers)) for each in topics]
     if as_json:
-        print_json([_describe(topic, brokers) for topic in topics])
+        print_json([_describe(*each) for each in found])
         return
-    rows = [(each.name, each.partitions, len(_offline(each, brokers)), _configs_text(each)) for each in topics]
+    rows = [(each.name, each.partitions, len(offline), _configs_text(each)) for each, offline in found]
     print_table(None, ("topic", "partitions", "offline", "configurations"), rows)
     print_notice(f"brokers: {', '.join(node.address for node in brokers.values()) or 'none is running'}")
 
 
-def _offline(topic: Topic, brokers: Mapping[int, Node]) -> list[int]:
-    """Return a topic's partitions that lack a live leader. While brokers are running, a stream that no Kafka client has
-    used yet does not count as offline."""
-    return topic.offline(brokers) if topic.id or not brokers else []
-
-
-def _describe(topic: Topic, brokers: Mapping[int, Node]) -> dict[str, Any]:
+def _describe(topic: Topic, offline: Sequence[int]) -> dict[str, Any]:
     return {
         "topic": topic.name,
         "id": topic.id or None,
         "partitions": topic.partitions,
-        "offline": _offline(topic, brokers),
+        "offline": offline,
         "configs": _own_configs(topic),
         "compacts": topic.compacts,
     }
@@ -161,23 +135,13 @@ def _describe(topic: Topic, brokers: Mapping[int, Node]) -> dict[str, Any]:
 @grouped
 def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Show a topic's configurations, and each partition's stream, leader and offsets."""
-
-    async def work(namespace: Namespace, _: Runtime) -> tuple[Topic, dict[int, Node], list[dict[str, Any]]]:
-        topic, brokers = await _existing(namespace, name), await read_brokers(namespace)
-        leaders = [node and node.address for node in map(brokers.get, topic.leaders)]
-        rows = [
-            {"partition": index, "stream": topic.stream(index), "leader": leaders[index], **offsets._asdict()}
-            for index, offsets in enumerate(await partition_offsets(namespace, topic))
-        ]
-        return topic, brokers, rows
-
-    topic, brokers, rows = at.run(work)
-    records = sum(row["end"] - row["start"] for row in rows)
+    info = at.run(lambda namespace, _: namespace.topics.info(name))
+    topic, rows = info.topic, [asdict(each) for each in info.partitions]
     if as_json:
-        print_json(_describe(topic, brokers) | {"records": records, "offsets": rows})
+        print_json(_describe(topic, info.offline) | {"records": info.records, "offsets": rows})
         return
     bound = "at most " if topic.compaction_enabled else ""
-    title = f"{name} has {bound}{counted(records, 'record')} in {counted(topic.partitions, 'partition')}"
+    title = f"{name} has {bound}{counted(info.records, 'record')} in {counted(topic.partitions, 'partition')}"
     print_line("; ".join(filter(None, [title, _configs_text(topic)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     _report_compaction(topic, at)
@@ -208,13 +172,8 @@ def alter(
     at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Topic:
-        topics, topic = Topics(namespace), await _existing(namespace, name)
-        if partitions is not None and partitions != topic.partitions:
-            topic = await topics.add_partitions(name, partitions)
-        if replication_factor is not None:
-            await topics.adopt([name])
-            await topics.declare_replication_factor(await _existing(namespace, name), replication_factor)
-        return await topics.configure(name, lambda _: configs) if configs else topic
+        topics = namespace.topics
+        return await topics.alter(name, partitions=partitions, configs=configs, replication_factor=replication_factor)
 
     _report(at.run(work, doing=f"altering {name}"), at)
 
@@ -234,27 +193,15 @@ def enable_compaction(
     the namespace. Newer topics do not need this command.
     """
     target = at.target()
-
-    async def choose(namespace: Namespace, _: Runtime) -> list[Topic]:
-        if names:
-            return [await _existing(namespace, name) for name in dict.fromkeys(names)]
-        return [
-            each for each in (await Topics(namespace).stored()).values() if each.awaits_compaction and each.partitions
-        ]
-
-    async def work(namespace: Namespace, _: Runtime) -> None:
-        await Topics(namespace).enable_compaction(topics)
-
-    if not (topics := at.run(choose)):
+    if not (topics := at.run(lambda namespace, _: namespace.topics.awaiting_compaction(names or ()))):
         print_notice(f"no topic in {target} waits for compaction to be enabled")
         return
     for topic in topics:
         for warning in config_warnings(replace(topic, compaction_enabled=True)):
             print_notice(warning)
     listed = ", ".join(topic.name for topic in topics)
-    if not force and not sure(f"Keep only the last record of each key in {listed} in {target}?"):
-        fail("nothing was changed")
-    at.run(work, doing="enabling compaction")
+    confirm(f"Keep only the last record of each key in {listed} in {target}?", force)
+    at.run(lambda namespace, _: namespace.topics.enable_compaction(topics), doing="enabling compaction")
     print_notice(f"compaction is enabled for {listed}")
 
 
@@ -264,18 +211,12 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
     """Delete a topic with its streams and records. The offsets that groups have committed for it become void."""
     _parsed(name, None)
     target = at.target()
-
-    async def identify(namespace: Namespace, _: Runtime) -> str | None:
-        await (topics := Topics(namespace)).adopt([name])
-        return ((await topics.stored()).get(name) or await _existing(namespace, name)).id
-
-    topic_id = None if force else at.run(identify)  # the answer is not meant for a later topic of this name
-    if not force and not sure(f"Delete topic {name} in {target} and all its records?"):
-        fail("nothing was changed")
+    topic = name if force else at.run(lambda namespace, _: namespace.topics.identify(name))
+    confirm(f"Delete topic {name} in {target} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         try:
-            await Topics(namespace).delete(name, topic_id=topic_id)
+            await namespace.topics.delete(topic, force=True)
         except (NotOwnerError, LockError) as error:
             fail(f"clients no longer see {name}, but a stream is still in use: {error}; stop its user and try again")
 
@@ -287,46 +228,20 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
 @grouped
 def list_groups(at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """List the consumer groups with their topics and total lag."""
-
-    async def work(namespace: Namespace, _: Runtime) -> list[dict[str, Any]]:
-        groups = await read_groups(namespace)
-        lags = await groups_lag(namespace, groups)
-        return [
-            {
-                "group": name,
-                "members": len(group.members),
-                "topics": sorted({topic for topic, _ in (*lags[name], *group.owners)}),
-                "lag": sum(each.lag for each in lags[name].values()),
-            }
-            for name, group in groups.items()
-        ]
-
-    rows = at.run(work)
+    groups = at.run(lambda namespace, _: namespace.groups.list())
     if as_json:
-        print_json(rows)
+        print_json([{"group": e.name, "members": e.members, "topics": e.topics, "lag": e.lag} for e in groups])
     else:
-        cells = [(row["group"], row["members"], row["lag"], ",".join(row["topics"])) for row in rows]
+        cells = [(each.name, each.members, each.lag, ",".join(each.topics)) for each in groups]
         print_table(None, ("group", "members", "lag", "topics"), cells)
 
 
 @group_app.command("info")
 @grouped
-def group_info(
-    name: Annotated[str, typer.Argument(metavar="GROUP", help="The consumers' group.id.")],
-    at: NamespaceOptions,
-    as_json: JsonOption = False,
-) -> None:
+def group_info(name: GroupName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Show a group's committed offset, lag and member for each partition. Members are those of the last rebalance."""
-
-    async def work(namespace: Namespace, _: Runtime) -> tuple[StoredGroup, list[Progress]]:
-        if (group := (await read_groups(namespace, name)).get(name)) is None:
-            raise GroupNotFoundError(
-                f"there is no group {one_line(name)} in {namespace.path}; see `bookkeeper group list`"
-            )
-        return group, await group_progress(namespace, group)
-
-    group, progress = at.run(work)
-    lag = sum(row.lag or 0 for row in progress)
+    group = at.run(lambda namespace, _: namespace.groups.info(name))
+    progress, lag = group.partitions, group.lag
     if as_json:
         members = [
             {"id": each.member_id, "instance_id": each.instance_id, "client": each.client_id, "host": each.client_host}
@@ -341,3 +256,36 @@ def group_info(
     print_line(f"{one_line(name)} has {members_text} and a lag of {counted(lag, 'record')}{rest}")
     cells = [(*row[:-1], row.member and f"{row.member.client_id} at {row.member.client_host}") for row in progress]
     print_table(None, Progress._fields, [list(map(_or_dash, row)) for row in cells])
+
+
+@group_app.command("reset")
+@grouped
+def reset_group(
+    name: GroupName,
+    to: Annotated[str, typer.Option(help="earliest, latest, an offset, an age such as '1h ago', or time:ISO-TIME.")],
+    at: NamespaceOptions,
+    topic: Annotated[str | None, typer.Option(help="Default: all topics that the group has committed to.")] = None,
+    partition: Annotated[list[int] | None, typer.Option(help="A partition of --topic. Repeatable.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the new offsets.")] = False,
+    force: ForceOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Set the offsets at which a group resumes. Its consumers must be stopped."""
+    try:
+        start, target = parse_reset_target(to, time.time_ns() // 1_000_000), at.target()
+    except IncorrectParameterError as error:
+        fail(str(error), EXIT_USAGE)
+    confirm(f"Reset group {one_line(name)} in {target} to {to}?", force or dry_run)
+    offsets = at.run(lambda ns, _: ns.groups.reset(name, start, topic=topic, partitions=partition, dry_run=dry_run))
+    print_rows(("topic", "partition", "offset"), [(*key, offset) for key, offset in offsets.items()], as_json)
+    print_notice("nothing was changed" if dry_run else f"group {one_line(name)} is reset in {target}")
+
+
+@group_app.command("delete")
+@grouped
+def delete_group(name: GroupName, at: NamespaceOptions, force: ForceOption = False) -> None:
+    """Delete a group with its offsets. Its consumers must be stopped."""
+    target = at.target()
+    confirm(f"Delete group {one_line(name)} in {target} and its offsets?", force)
+    at.run(lambda namespace, _: namespace.groups.delete(name))
+    print_notice(f"group {one_line(name)} is deleted from {target}")

@@ -2,33 +2,19 @@
 
 from __future__ import annotations
 
-import secrets
 import sys
 from typing import Annotated
 
 import typer
 
-from .. import Namespace
+from .. import InvalidCredentialError, Namespace
 from ..runtime import Runtime
-from ..streams.internal import (
-    CREDENTIALS_LEVEL,
-    HASHES,
-    MAX_ITERATIONS,
-    MIN_ITERATIONS,
-    ByUser,
-    Credential,
-    Credentials,
-    InvalidCredentialError,
-    check_name,
-    old_brokers,
-)
+from ..streams.internal import MAX_ITERATIONS, MIN_ITERATIONS, check_name
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, fail, print_json, print_notice, print_table, sure
-from .stream.common import ForceOption, NamespaceOptions
+from .output import EXIT_USAGE, fail, print_notice
+from .stream.common import ForceOption, NamespaceOptions, confirm, print_rows
 
 app = typer.Typer(no_args_is_help=True, help="Set, list and delete the passwords with which Kafka clients log in.")
-
-SALT_BYTES = 32
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The SASL user name, without `User:`.")]
 
@@ -41,11 +27,6 @@ def _read_password() -> bytes:
     if not password or b"\n" in password:
         fail("expected the password as one line on standard input", EXIT_USAGE)
     return password
-
-
-def _stored(at: NamespaceOptions) -> ByUser:
-    stored: ByUser = at.run(lambda namespace, _: Credentials(namespace).read())
-    return stored
 
 
 @app.command("set")
@@ -66,17 +47,10 @@ def set_password(
     except InvalidCredentialError as error:
         fail(str(error), EXIT_USAGE)
     target, password = at.target(), _read_password()
-    new = {
-        (name, mechanism): Credential.from_password(mechanism, password, secrets.token_bytes(SALT_BYTES), iterations)
-        for mechanism in HASHES
-    }
-
-    async def change(stored: ByUser) -> ByUser:
-        return {**stored, **new}
 
     async def work(namespace: Namespace, _: Runtime) -> None:
-        await Credentials(namespace).update(change)
-        if old := [node.address for node in await old_brokers(namespace, CREDENTIALS_LEVEL)]:
+        await namespace.users.set_password(name, password, iterations=iterations)
+        if old := await namespace.users.ignored_at():
             print_notice(f"these brokers accept only their users file until they are upgraded: {', '.join(old)}")
 
     at.run(work, create=True)
@@ -87,26 +61,16 @@ def set_password(
 @grouped
 def list_users(at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """List the stored users and their mechanisms. Those in a broker's users file are not included."""
-    columns = "user", "mechanism", "iterations"
-    rows = [(*key, each.iterations) for key, each in sorted(_stored(at).items())]
-    if as_json:
-        print_json([dict(zip(columns, row, strict=True)) for row in rows])
-    else:
-        print_table(None, columns, rows)
+    print_rows(("user", "mechanism", "iterations"), at.run(lambda namespace, _: namespace.users.list()), as_json)
 
 
 @app.command()
 @grouped
 def delete(name: NameArgument, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stored user. Its ACLs and its open connections remain."""
-
-    async def change(stored: ByUser) -> ByUser:
-        return {key: each for key, each in stored.items() if key[0] != name}
-
     target = at.target()
-    if all(user != name for user, _ in _stored(at)):
+    if all(each.user != name for each in at.run(lambda namespace, _: namespace.users.list())):
         fail(f"there is no stored user {name!r}: see `bookkeeper user list`")
-    if not force and not sure(f"Delete user {name} from {target}?"):
-        fail("nothing was changed")
-    at.run(lambda namespace, _: Credentials(namespace).update(change))
+    confirm(f"Delete user {name} from {target}?", force)
+    at.run(lambda namespace, _: namespace.users.delete(name))
     print_notice(f"deleted user {name} from {target}")

@@ -54,6 +54,10 @@ class NamespaceContext:
         """Return a lock that is not yet acquired, and that will name this client as its owner."""
         return LogLock(self.tree, self.runtime, directory, self._client_id)
 
+    async def writer_of(self, name: str) -> str | None:
+        """Return the client id that holds a stream's write lock, or None. The stream may be missing or half renamed."""
+        return await self.new_lock(self.logs.paths(name).lock).owner()
+
     def ledgers_for(self, policy: StreamPolicy) -> StreamLedgers:
         """Return a ledger factory for a stream's policy. Quorums passed to `open_namespace` take precedence."""
         own = self.ledgers.replication

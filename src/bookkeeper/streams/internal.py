@@ -56,14 +56,14 @@ if TYPE_CHECKING:
     from .reading.seek import RangePlanner, find_offset_at_latest_time, find_offset_at_time, find_time, position_of
     from .reading.segment_list import after, has_gap, retained, with_offsets
     from .reading.starts import CLOCK_TXIDS, StartAt, checked_start, shown_time
-    from .start_text import FORMS, Last, parse_start, resolved, start_before
+    from .start_text import FORMS, Last, parse_start, resolved, start_before, parse_reset_target
     from .tags import check_position
     from .first_entry import FirstEntryPosition, legacy_tag, verifiable, with_own_ledger
 
     # Retention, compaction and offloading
     from .retention.choice import MIN_KEPT
+    from .policy_changes import change_policy, policy_in_force, shown_policy
     from .retention.offloaded import Offloaded, compacted_error
-    from .retention.policies import LAST_GRACE, encode_policy
     from .maintenance import RECOVERED_AT_ONCE
     from .orphans import GRACE_SECONDS, read_intents
     from .intents import INTENTS
@@ -171,13 +171,14 @@ if TYPE_CHECKING:
         InvalidTopicConfigError,
         InvalidTopicError,
         OldBrokerError,
-        TopicError,
         TopicExistsError,
         TopicLimitError,
         TopicNotFoundError,
     )
-    from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, old_brokers, read_brokers
+    from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, read_brokers
     from .topics.tables import Rows, Table
+    from .topics.guards import refuse_partition, refuse_topic
+    from .topics.topic_admin import offline_partitions
     from .topics.topic import (
         DIRECTORY,
         NO_LEADER,
@@ -239,8 +240,8 @@ if TYPE_CHECKING:
         read_stored,
     )
     from .topics.hosts import is_range, parse_address, parse_range
+    from .topics.access_admin import check_effective
     from .topics.credentials import (
-        CREDENTIALS_LEVEL,
         HASHES,
         MAX_ITERATIONS,
         MIN_ITERATIONS,
@@ -280,12 +281,12 @@ _EXPORTS = {
     "reading.seek": "RangePlanner find_offset_at_latest_time find_offset_at_time find_time position_of",
     "reading.segment_list": "after has_gap retained with_offsets",
     "reading.starts": "CLOCK_TXIDS StartAt checked_start shown_time",
-    "start_text": "FORMS Last parse_start resolved start_before",
+    "start_text": "FORMS Last parse_start resolved start_before parse_reset_target",
     "tags": "check_position",
     "first_entry": "FirstEntryPosition legacy_tag verifiable with_own_ledger",
     "retention.choice": "MIN_KEPT",
+    "policy_changes": "change_policy policy_in_force shown_policy",
     "retention.offloaded": "Offloaded compacted_error",
-    "retention.policies": "LAST_GRACE encode_policy",
     "maintenance": "RECOVERED_AT_ONCE",
     "orphans": "GRACE_SECONDS read_intents",
     "intents": "INTENTS",
@@ -329,10 +330,12 @@ _EXPORTS = {
     ),
     "topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
-        "TopicError TopicExistsError TopicLimitError TopicNotFoundError"
+        "TopicExistsError TopicLimitError TopicNotFoundError"
     ),
-    "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers old_brokers read_brokers",
+    "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers read_brokers",
     "topics.tables": "Rows Table",
+    "topics.guards": "refuse_partition refuse_topic",
+    "topics.topic_admin": "offline_partitions",
     "topics.topic": (
         "DIRECTORY NO_LEADER OFFSETS_TOPIC Configs Origin TopicState Topic check_topic_name decode_topics is_topic_name"
     ),
@@ -349,9 +352,10 @@ _EXPORTS = {
         "ResourceType StoredAcls check_host read_stored"
     ),
     "topics.hosts": "is_range parse_address parse_range",
+    "topics.access_admin": "check_effective",
     "topics.credentials": (
-        "CREDENTIALS_LEVEL HASHES MAX_ITERATIONS MIN_ITERATIONS ByUser Credential Credentials InvalidCredentialError "
-        "check_credential check_name"
+        "HASHES MAX_ITERATIONS MIN_ITERATIONS ByUser Credential Credentials InvalidCredentialError check_credential "
+        "check_name"
     ),
 }
 """The imports above, for run time. `tests/test_architecture.py` checks that the two agree."""

@@ -21,9 +21,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import unquote
 
 from ..client.client import BookKeeper
@@ -70,6 +70,11 @@ from .segments import SegmentStore
 from .settings import require_columns
 from .stream import Stream, rename_stream
 from .writer import StreamWriter
+
+if TYPE_CHECKING:  # these import this module
+    from .topics.access_admin import AclAdmin, UserAdmin
+    from .topics.group_admin import GroupAdmin
+    from .topics.topic_admin import TopicAdmin
 
 log = logging.getLogger(__name__)
 
@@ -150,6 +155,36 @@ class Namespace:
     def client(self) -> BookKeeper:
         """The client of the cluster that stores the ledgers."""
         return self.context.client
+
+    # --- Kafka ---
+
+    @cached_property
+    def topics(self) -> TopicAdmin:
+        """The Kafka topics."""
+        from .topics.topic_admin import TopicAdmin
+
+        return TopicAdmin(self)
+
+    @cached_property
+    def groups(self) -> GroupAdmin:
+        """The Kafka consumer groups."""
+        from .topics.group_admin import GroupAdmin
+
+        return GroupAdmin(self)
+
+    @cached_property
+    def acls(self) -> AclAdmin:
+        """The ACLs that brokers enforce."""
+        from .topics.access_admin import AclAdmin
+
+        return AclAdmin(self)
+
+    @cached_property
+    def users(self) -> UserAdmin:
+        """The users that log in to brokers with a stored password."""
+        from .topics.access_admin import UserAdmin
+
+        return UserAdmin(self)
 
     # --- streams ---
 

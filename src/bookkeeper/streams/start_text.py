@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Literal
 
 from ..errors import IncorrectParameterError
 from ..units import parse_duration
@@ -50,6 +51,20 @@ def parse_start(text: str, now_ms: int) -> StartAt | Last:
         return DLSN.parse(text)
     except SegmentFormatError:
         raise IncorrectParameterError(f"{text!r} is not a stream position: expected {FORMS}") from None
+
+
+def parse_reset_target(text: str, now_ms: int) -> Literal["earliest", "latest"] | int | datetime:
+    """Parse the position to which a consumer group is reset. Raises `IncorrectParameterError`."""
+    if text in ("earliest", "latest"):
+        return "earliest" if text == "earliest" else "latest"
+    if re.fullmatch("[0-9]{1,19}", text):
+        return int(text)
+    with suppress(IncorrectParameterError):
+        if isinstance(time := parse_start(text, now_ms), datetime):
+            return time
+    raise IncorrectParameterError(
+        f"cannot reset to {text!r}: expected earliest, latest, an offset, an age such as '1h ago' or time:ISO-TIME"
+    )
 
 
 async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> StartAt:

@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.cli.app import app
 from bookkeeper.cli.stream.common import NamespaceOptions
-from bookkeeper.cli.stream.policy import DEFAULTS
 from bookkeeper.client.store import Calls
+from bookkeeper.streams.policy_changes import DEFAULTS
 from bookkeeper.streams.stream import Stream
 
 from .rig import simulated

@@ -18,13 +18,12 @@ import typer
 from ... import Namespace, StreamWriter
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
-from ...streams.internal import DLSN, LARGEST_PAYLOAD, Headers, encode_keyed, is_encoding, position_text
+from ...streams.internal import DLSN, LARGEST_PAYLOAD, Headers, encode_keyed, is_encoding, position_text, refuse_topic
 from ..append import BadInput, Input, LineSource, TextInput, line_sources
 from ..options import JsonOption, duration_option, grouped, pairs
 from ..output import EXIT_USAGE, activity, counted, fail, print_error, print_json, print_notice, text_of
 from ..session import Stop, stoppable
 from .common import NamespaceOptions, StreamName, announce_wait
-from .topic_guards import refuse_topic
 
 Encoder = Callable[[bytes], bytes]
 

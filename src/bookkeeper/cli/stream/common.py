@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, TypeVar
 
 import typer
 
@@ -14,9 +14,11 @@ from ...errors import NamespaceNotBoundError
 from ...runtime import Runtime
 from ...streams.internal import DLSN, SegmentFormatError, SegmentMetadata
 from ..options import DEFAULT_NAMESPACE, NamespaceOption
-from ..output import EXIT_USAGE, activity, counted, execute, fail, print_notice
+from ..output import EXIT_USAGE, activity, counted, execute, fail, print_json, print_notice, print_table, sure
 from ..session import Access, open_session
 from ..settings import ClusterOptions
+
+T = TypeVar("T")
 
 StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Stream name, such as orders or orders/eu.")]
 ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask for confirmation.")]
@@ -37,16 +39,14 @@ class NamespaceOptions:
     def describe(self, name: str) -> str:
         return f"stream {name} in {self.target()}"
 
-    def run(
-        self, work: Callable[[Namespace, Runtime], Awaitable[Any]], *, create: bool = False, doing: str = ""
-    ) -> Any:
+    def run(self, work: Callable[[Namespace, Runtime], Awaitable[T]], *, create: bool = False, doing: str = "") -> T:
         """Open the stream namespace that the options select, run `work` on it and return the result.
 
         - `create`: create the namespace if it does not exist.
         - `doing`: shown with a spinner on a terminal meanwhile.
         """
 
-        async def main(runtime: Runtime) -> Any:
+        async def main(runtime: Runtime) -> T:
             async with self._opened(runtime, create) as namespace:
                 with activity(doing) if doing else contextlib.nullcontext():
                     return await work(namespace, runtime)
@@ -68,11 +68,23 @@ class NamespaceOptions:
                 raise NamespaceNotBoundError(f"{error}, or run `bookkeeper stream create NAME`") from None
 
 
+def confirm(question: str, force: bool) -> None:
+    """End the command unless the user agrees or has passed --force."""
+    if not force and not sure(question):
+        fail("nothing was changed")
+
+
+def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]], as_json: bool) -> None:
+    """Print a table, or a JSON list with an object for each row."""
+    if as_json:
+        print_json([dict(zip(columns, row, strict=True)) for row in rows])
+    else:
+        print_table(None, columns, rows)
+
+
 async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) -> None:
     """Print a notice if the command is about to wait for another writer's lock."""
-    context = namespace.context  # no `Stream`: it may not exist yet, or be half renamed
-    owner = await context.new_lock(context.logs.paths(name).lock).owner()
-    if owner is not None and seconds:
+    if (owner := await namespace.context.writer_of(name)) is not None and seconds:
         print_notice(f"waiting up to {seconds:g} s for {owner}, which is writing to {name}")
 
 

@@ -11,9 +11,18 @@ import typer
 from ... import Compacted, Namespace, Retained, StreamInfo, StreamSchema
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import DLSN, NEWEST, SegmentMetadata, Stream, after, position_text
+from ...streams.internal import (
+    DLSN,
+    NEWEST,
+    SegmentMetadata,
+    Stream,
+    after,
+    position_text,
+    refuse_partition,
+    refuse_topic,
+)
 from ..options import JsonOption, grouped
-from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table, sure
+from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table
 from .common import (
     ForceOption,
     NamespaceOptions,
@@ -21,11 +30,11 @@ from .common import (
     announce_wait,
     compaction_json,
     compaction_text,
+    confirm,
     ledger_text,
     number_text,
     parse_position,
 )
-from .topic_guards import refuse_partition, refuse_topic
 
 
 @grouped
@@ -179,7 +188,7 @@ def truncate(
             "this truncates every completed segment"
         )
         if sys.stdin is not None and sys.stdin.isatty():
-            _ask(f"Truncate all of {stream}?", force)
+            confirm(f"Truncate all of {stream}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await (await Stream.load(namespace.context, name, life)).truncate(before, delete=delete_now)
@@ -237,7 +246,7 @@ def recover(
 ) -> None:
     """Complete the segments that a failed writer left open."""
     if drop_missing:
-        _ask(f"Give up the open segments without a ledger of {at.describe(name)}?", force)
+        confirm(f"Give up the open segments without a ledger of {at.describe(name)}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await announce_wait(namespace, name)
@@ -254,7 +263,7 @@ def recover(
 @grouped
 def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Seal a stream permanently, so that it accepts no more records."""
-    _ask(f"Permanently seal {at.describe(name)}?", force)
+    confirm(f"Permanently seal {at.describe(name)}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await announce_wait(namespace, name)
@@ -283,7 +292,7 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
     """Delete a stream that has no writer, and its ledgers."""
     stream = at.describe(name)
     life = None if force else at.run(lambda namespace, _: _identity(namespace, name))
-    _ask(f"Delete {stream} and all its records?", force)
+    confirm(f"Delete {stream} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await refuse_partition(namespace, name)
@@ -299,11 +308,6 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
 async def _identity(namespace: Namespace, name: str) -> int:
     """Return a number that changes if the stream is recreated, to detect that during a confirmation prompt."""
     return (await Stream.load(namespace.context, name)).records.life
-
-
-def _ask(question: str, force: bool) -> None:
-    if not force and not sure(question):
-        fail("nothing was changed")
 
 
 @grouped

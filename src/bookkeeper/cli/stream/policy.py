@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -12,27 +12,18 @@ import typer
 
 from ... import (
     Codec,
-    CompactionPolicy,
     Compression,
-    MergingPolicy,
     Namespace,
-    Replication,
     RetentionMode,
-    RetentionPolicy,
     StreamPolicy,
     Visibility,
-    WritePolicy,
 )
-from ...client.placement.groups import ALL, BookieGroups
-from ...errors import ConfigurationError, IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import LAST_GRACE, Stream, Topics, encode_policy, exclude_old_brokers
+from ...streams.internal import change_policy, policy_in_force, shown_policy
 from ...units import parse_duration, parse_size
 from ..options import JsonOption, duration_option, grouped, size_option
-from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table, sure
-from .common import ForceOption, NamespaceOptions
-
-DEFAULTS = StreamPolicy(RetentionPolicy(), Replication(), WritePolicy(), Codec.RAW, BookieGroups(ALL))
+from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table
+from .common import ForceOption, NamespaceOptions, confirm
 
 
 class CompressionName(StrEnum):
@@ -176,31 +167,14 @@ def policy(
     target = (at.target() if name is None else at.describe(name)) if values or reset else None
 
     async def work(namespace: Namespace, _: Runtime) -> StreamPolicy:
-        inherited, settings = DEFAULTS, namespace.context.defaults
-        if name is not None:
-            settings = (await Stream.load(namespace.context, name)).settings
-            inherited = _over(await namespace.policy(), DEFAULTS)
-        own = await namespace.policy(name)
         if target is not None:
-            await _check_groups(namespace, [*values.get("primary", ()), *values.get("secondary", ())])
-            if sets_retention := any(each.name in values for each in fields(RetentionPolicy)):
-                own = await _with_topic_limits(namespace, name, own)
-            before = own.compaction
-            own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
-            namespace.context.check_writable()
-            if name is not None and own.compaction != before:
-                await _check_compaction(namespace, name, own)
-            await settings.set_policy(own, sets_retention=sets_retention)
-            own = await settings.own_policy()
+            await change_policy(namespace, name, values, reset=reset)
             print_notice(f"changed the policy of {target}")
-            await _warn_if_merging_is_disabled(namespace, values)
-        return _over(await _with_topic_limits(namespace, name, own), inherited)
+            if values.get("merge") and not await namespace.context.defaults.merging_enabled():
+                print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
+        return await policy_in_force(namespace, name)
 
-    effective = at.run(work)
-    shown = encode_policy(effective, {})
-    shown.pop(LAST_GRACE, None)
-    shown["retention"].pop("expire_newest", None)
-    shown["retention"]["min_segments"] = effective.retention.min_segments
+    shown = shown_policy(at.run(work))
     if as_json:
         print_json(shown)
         return
@@ -220,107 +194,10 @@ def enable_merging(at: NamespaceOptions, force: ForceOption = False) -> None:
     if at.run(lambda namespace, _: namespace.context.defaults.merging_enabled()):
         print_notice(f"merging is already enabled in {target}")
         return
-    if not force and not sure(f"Let streams in {target} merge, so that release 0.3.0 and earlier cannot use them?"):
-        fail("nothing was changed")
+    confirm(f"Let streams in {target} merge, so that release 0.3.0 and earlier cannot use them?", force)
     at.run(lambda namespace, _: namespace.enable_merging(), doing="enabling merging")
     print_notice(f"merging is enabled in {target}")
 
 
-async def _warn_if_merging_is_disabled(namespace: Namespace, values: Mapping[str, Any]) -> None:
-    if values.get("merge") and not await namespace.context.defaults.merging_enabled():
-        print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
-
-
-async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:
-    """Return a stream's policy, with the retention that the Kafka broker applies if the stream is a topic partition."""
-    if name is None or own.retention is None:
-        return own
-    topics, stream = Topics(namespace), namespace.context.logs.paths(name).name
-    topic = await topics.get(stream.partition("/")[0])
-    if topic is None or stream not in topic.streams:
-        return own
-    return replace(own, retention=(await topics.policy(topic, topic.streams.index(stream))).retention)
-
-
 def _text(value: object) -> str:
     return (",".join(value) or "none") if isinstance(value, list) else str(value).lower()
-
-
-async def _check_groups(namespace: Namespace, names: Sequence[str]) -> None:
-    """Raise `ConfigurationError` if a named bookie group has no bookies, as writers could not create segments."""
-    if not (wanted := set(names) - {ALL}):
-        return
-    placement = namespace.client.context.placement
-    await placement.load_groups()
-    for bookie in await namespace.client.all_bookies():
-        wanted.difference_update(placement.groups(bookie))
-    if wanted:
-        raise ConfigurationError(
-            f"no bookie of the cluster is in the group {min(wanted)}; check the name with `bookkeeper bookies list`, "
-            "or add bookies with `bookkeeper bookies assign`"
-        )
-
-
-def _over(own: StreamPolicy, inherited: StreamPolicy) -> StreamPolicy:
-    return StreamPolicy(*(getattr(own, group.name) or getattr(inherited, group.name) for group in fields(own)))
-
-
-def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> StreamPolicy:
-    """Return a stream's policy with the command's option values applied. A section, such as retention, is inherited
-    only as a whole, so a section that the stream lacks is copied from `inherited` before it is changed."""
-    groups: dict[str, Any] = {"codec": values.get("codec", own.codec)}
-    for group in ("retention", "replication", "write"):
-        current = getattr(own, group) or getattr(inherited, group)
-        given = {each.name: values[each.name] for each in fields(current) if each.name in values}
-        if given.keys() & {"max_age", "max_bytes"} and current.mode is not RetentionMode.EXPLICIT:
-            if any(given.get(limit) is not None for limit in ("max_age", "max_bytes")):
-                given.setdefault("mode", RetentionMode.AUTO)
-            elif all(given.get(limit, getattr(current, limit)) is None for limit in ("max_age", "max_bytes")):
-                given.setdefault("mode", RetentionMode.NONE)
-        if "max_bytes" in given:
-            given["keep_bytes"] = None
-        if given:
-            groups[group] = replace(current, **given)
-    if given := {name: values[name] for name in ("primary", "secondary") if name in values}:
-        try:
-            groups["placement"] = replace(own.placement or inherited.placement or BookieGroups(ALL), **given)
-        except IncorrectParameterError as error:
-            raise ConfigurationError(f"invalid --groups or --secondary-groups: {error}") from None
-    own = replace(own, **groups, compaction=_changed_compaction(own.compaction, values))
-    return replace(own, merging=_changed_merging(own, inherited, values))
-
-
-def _changed_merging(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> MergingPolicy | None:
-    """A stream is exempt from the namespace's default, and from that of compacted streams, by a size limit of 0."""
-    given = {each.name: values[key] for each in fields(MergingPolicy) if (key := f"merge_{each.name}") in values}
-    if not given and "merge" not in values:
-        return own.merging
-    current = own.merging or inherited.merging or MergingPolicy()
-    is_on = bool(own.merging or inherited.merging or own.compaction) and current.segment_bytes > 0
-    if values.get("merge", is_on):
-        return replace(current, **{"segment_bytes": current.segment_bytes or MergingPolicy().segment_bytes, **given})
-    if given:
-        remedy = "omit them" if "merge" in values else "add --merge"
-        raise ConfigurationError(f"merging is off, so its settings have no effect; {remedy}")
-    return replace(current, segment_bytes=0)
-
-
-def _changed_compaction(current: CompactionPolicy | None, values: Mapping[str, Any]) -> CompactionPolicy | None:
-    given = {each.name: values[each.name] for each in fields(CompactionPolicy) if each.name in values}
-    if values.get("compact", current is not None):
-        return replace(current or CompactionPolicy(), **given)
-    if given:
-        raise ConfigurationError("compaction is off, so its settings have no effect; add --compact")
-    return None
-
-
-async def _check_compaction(namespace: Namespace, name: str, policy: StreamPolicy) -> None:
-    """Refuse a compaction change if a topic's `cleanup.policy` controls the stream, or a running broker is too old."""
-    stream = namespace.context.logs.paths(name).name
-    topic = (await Topics(namespace).stored()).get(stream.partition("/")[0])
-    if topic is not None and not topic.adopted and stream in topic.streams:
-        raise ConfigurationError(
-            f"{name} is a partition of topic {topic.name}, whose cleanup.policy controls compaction"
-        )
-    if policy.compaction is not None:
-        await exclude_old_brokers(namespace, "compaction")

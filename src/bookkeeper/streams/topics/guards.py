@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from ... import Namespace
-from ...streams.internal import OFFSETS_TOPIC, Origin, TopicError, TopicExistsError, Topics
+from ..namespace import Namespace
+from .catalog import Topics
+from .errors import TopicError, TopicExistsError
+from .topic import OFFSETS_TOPIC, Origin
 
 
 async def refuse_topic(namespace: Namespace, name: str) -> None:

@@ -1,0 +1,202 @@
+"""`Namespace.groups`: inspects, resets and deletes Kafka consumer groups (spec broker §5.3).
+
+A change is made as the group's coordinator would make it: under the lock of its partition of the offsets topic, after
+replaying that log. A coordinator stores each generation before its members learn their assignments, so a group without
+stored members has no consumer that could overwrite the change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Literal
+
+from ...errors import IncorrectParameterError, NotOwnerError, UnsafeOperationError
+from ...metadata.walking import gather_bounded
+from ..arguments import epoch_ms
+from ..namespace import Namespace
+from ..reading.seek import find_offset_at_time
+from ..stream import Stream
+from .catalog import CONCURRENT_STREAMS, LOCK_SECONDS, Topics
+from .errors import GroupNotFoundError
+from .groups import (
+    Change,
+    CommittedOffset,
+    StoredGroup,
+    StoredMember,
+    TopicPartition,
+    commit_change,
+    encode_change,
+    partition_of_group,
+    read_groups,
+    removal_change,
+    replay,
+)
+from .offsets import Progress, end_offset, epoch_of, group_progress, groups_lag, start_offset
+from .topic import OFFSETS_TOPIC, Topic
+from .topic_admin import VISIBLE_AFTER_SECONDS, topic_not_found
+
+ResetTarget = Literal["earliest", "latest"] | int | datetime
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSummary:
+    """A consumer group as listed by `GroupAdmin.list`."""
+
+    name: str
+    members: int
+    topics: Sequence[str]
+    """The existing topics that it has committed to, and those assigned to its members."""
+    lag: int
+    """The unconsumed records in the partitions that it has committed to."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    """A consumer group's members and offsets, returned by `GroupAdmin.info`."""
+
+    name: str
+    generation: int
+    members: Sequence[StoredMember]
+    """The members after the last rebalance. They may have died since, if no broker runs."""
+    partitions: Sequence[Progress]
+    lag: int
+    """The unconsumed records in the partitions that it has committed to."""
+
+
+class GroupAdmin:
+    """The Kafka consumer groups of a namespace. No call needs a running broker."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self._namespace = namespace
+        self._catalog = Topics(namespace)
+
+    async def list(self) -> builtins.list[GroupSummary]:
+        """Return all groups by name."""
+        groups = await read_groups(self._namespace)
+        summaries = []
+        for name, lags in (await groups_lag(self._namespace, groups)).items():
+            topics = sorted({topic for topic, _ in (*lags, *groups[name].owners)})
+            summaries.append(GroupSummary(name, len(groups[name].members), topics, sum(e.lag for e in lags.values())))
+        return summaries
+
+    async def info(self, name: str) -> GroupInfo:
+        """Return a group's committed offset, lag and member for each partition. Raises `GroupNotFoundError`."""
+        group = self._existing(name, (await read_groups(self._namespace, name)).get(name))
+        partitions = await group_progress(self._namespace, group)
+        return GroupInfo(name, group.generation, group.members, partitions, sum(row.lag or 0 for row in partitions))
+
+    async def reset(
+        self,
+        name: str,
+        to: ResetTarget,
+        *,
+        topic: str | None = None,
+        partitions: Iterable[int] | None = None,
+        dry_run: bool = False,
+    ) -> dict[TopicPartition, int]:
+        """Set a stopped group's offsets, all or none, and return them by topic and partition.
+
+        - `to`: `"earliest"`, `"latest"`, an offset, or a time, which selects the first record at or after it.
+        - `topic`: the topic to reset. Default: every topic that the group has committed to.
+        - `partitions`: the partitions of `topic` to reset. Default: all.
+        - `dry_run`: only check the request and return the offsets.
+
+        Raises `UnsafeOperationError` if the group has members; `GroupNotFoundError`, `TopicNotFoundError`;
+        `IncorrectParameterError`, also for an offset outside a partition; `NotOwnerError` if the group's coordinator
+        does not release its lock.
+        """
+        if not (to in ("earliest", "latest") or type(to) is int or isinstance(to, datetime)):
+            raise IncorrectParameterError(f"cannot reset to {to!r}: pass 'earliest', 'latest', an offset or a datetime")
+        if partitions is not None and topic is None:
+            raise IncorrectParameterError("partitions are given without a topic: name their topic")
+        chosen = await self._partitions(await self._read_stopped(name), topic, partitions)
+        context = self._namespace.context
+        epoch = epoch_of(await context.client.context.driver.next_ledger_id())
+        clock = await context.ledgers.clock.read()
+        now_ms = context.runtime.wall_ms() if clock is None else clock.latest
+        found = await gather_bounded(partial(self._offset, to), chosen, CONCURRENT_STREAMS)
+        offsets = {
+            (each.name, index): CommittedOffset(offset, each.id, epoch, "", now_ms)
+            for (each, index), offset in zip(chosen, found, strict=True)
+        }
+        if not dry_run:
+            await self._store(name, commit_change(name, offsets))
+        return {key: committed.offset for key, committed in offsets.items()}
+
+    async def delete(self, name: str) -> None:
+        """Delete a stopped group with its offsets.
+
+        Raises `UnsafeOperationError` if the group has members; `GroupNotFoundError`; `NotOwnerError` as for `reset`.
+        """
+        await self._read_stopped(name)
+        await self._store(name, removal_change(name))
+
+    async def _partitions(
+        self, group: StoredGroup, name: str | None, indexes: Iterable[int] | None
+    ) -> builtins.list[tuple[Topic, int]]:
+        """Return the partitions that a reset applies to."""
+        if name is None:
+            ids = {committed.topic_id for committed in group.offsets.values()}
+            if not (topics := [each for each in await self._catalog.find(group.topics) if each.id in ids]):
+                raise IncorrectParameterError("the group has no offsets in any existing topic: name the topic to reset")
+            return [(topic, index) for topic in topics for index in range(topic.partitions)]
+        await self._catalog.adopt([name])
+        if (topic := await self._catalog.get(name)) is None:
+            raise topic_not_found(self._namespace, name)
+        wanted = range(topic.partitions) if indexes is None else sorted(set(indexes))
+        if not wanted or not all(type(index) is int and 0 <= index < topic.partitions for index in wanted):
+            raise IncorrectParameterError(f"topic {name} has the partitions 0 to {topic.partitions - 1}, not {wanted}")
+        return [(topic, index) for index in wanted]
+
+    async def _offset(self, to: ResetTarget, partition: tuple[Topic, int]) -> int:
+        topic, index = partition
+        history = (await Stream.load(self._namespace.context, topic.stream(index))).history
+        segments = await history.with_sequence_ids(await history.ends())
+        start, end = await start_offset(history, segments), await end_offset(history, segments)
+        if isinstance(to, datetime):
+            found = await find_offset_at_time(history, segments, epoch_ms(to))
+            return end if found is None else found[0]
+        if isinstance(to, str):
+            return start if to == "earliest" else end
+        if not start <= to <= end:
+            raise IncorrectParameterError(f"offset {to} is not in {topic.name}/{index}: choose from {start} to {end}")
+        return to
+
+    async def _read_stopped(self, name: str) -> StoredGroup:
+        """Read a group and check that it has no members, without disturbing its coordinator."""
+        if (group := (await read_groups(self._namespace, name)).get(name)) is None or group.members:
+            await asyncio.sleep(VISIBLE_AFTER_SECONDS)
+            group = (await read_groups(self._namespace, name)).get(name)
+        return self._stopped(name, group)
+
+    async def _store(self, name: str, change: Change) -> None:
+        """Lock a group's log, check again that the group has no members, and append a change."""
+        log = (await self._catalog.stored())[OFFSETS_TOPIC]
+        stream = log.stream(partition_of_group(name, log.partitions))
+        try:
+            writer = await self._namespace.open_writer(stream, lock_timeout=LOCK_SECONDS)
+        except NotOwnerError as error:
+            message = f"{error}; a broker of release 0.3.0 or earlier keeps that lock: upgrade it, or use Kafka's tools"
+            raise NotOwnerError(message, error.owner) from None
+        async with writer:
+            self._stopped(name, (await replay(self._namespace, stream)).groups.get(name))
+            await writer.append_batch(encode_change(change))
+
+    def _stopped(self, name: str, group: StoredGroup | None) -> StoredGroup:
+        if members := (group := self._existing(name, group)).members:
+            raise UnsafeOperationError(
+                f"group {name} is running, with {members[0].client_id} at {members[0].client_host} among its members: "
+                "stop its consumers; a running broker removes a dead one after its session timeout"
+            )
+        return group
+
+    def _existing(self, name: str, group: StoredGroup | None) -> StoredGroup:
+        if group is None:
+            shown, path = name.replace("\n", r"\n").replace("\t", r"\t"), self._namespace.path
+            raise GroupNotFoundError(f"there is no group {shown} in {path}; see `bookkeeper group list`")
+        return group

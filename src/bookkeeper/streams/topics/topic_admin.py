@@ -1,0 +1,190 @@
+"""`Namespace.topics`: the operations on Kafka topics that applications and commands use."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from ...errors import UnsafeOperationError
+from ..namespace import Namespace
+from .catalog import Topics
+from .configs import checked_configs
+from .errors import TopicExistsError, TopicNotFoundError
+from .groups import read_groups
+from .members import Node, read_brokers
+from .offsets import partition_offsets
+from .topic import Configs, Topic
+
+VISIBLE_AFTER_SECONDS = 0.5
+"""How long a group's newest change may take to become visible to readers of the offsets topic."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionInfo:
+    """A partition's stream, leader and offsets."""
+
+    partition: int
+    stream: str
+    leader: str | None
+    """The `HOST:PORT` of the broker that serves it, or None if that broker is not running."""
+    start: int
+    """The offset of the oldest retained record, or `end` if there is none."""
+    end: int
+    """The offset after the newest visible record."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicInfo:
+    """A topic with the state of its partitions, returned by `TopicAdmin.info`."""
+
+    topic: Topic
+    partitions: Sequence[PartitionInfo]
+    offline: Sequence[int]
+    """The partitions that no broker serves."""
+
+    @property
+    def records(self) -> int:
+        """The number of retained offsets. A compacted topic has fewer records."""
+        return sum(each.end - each.start for each in self.partitions)
+
+
+class TopicAdmin:
+    """The Kafka topics of a namespace. No call needs a running broker."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self._namespace = namespace
+        self._catalog = Topics(namespace)
+
+    async def list(self) -> builtins.list[Topic]:
+        """Return all topics by name, including the streams that clients can use as topics."""
+        return await self._catalog.list()
+
+    async def get(self, name: str) -> Topic | None:
+        """Return a topic, or None if it does not exist."""
+        return await self._catalog.get(name)
+
+    async def info(self, name: str) -> TopicInfo:
+        """Return a topic with each partition's leader and offsets. Raises `TopicNotFoundError`."""
+        topic, brokers = await self._existing(name), await self.brokers()
+        leaders = [node and node.address for node in map(brokers.get, topic.leaders)]
+        partitions = [
+            PartitionInfo(index, topic.stream(index), leaders[index], *offsets)
+            for index, offsets in enumerate(await partition_offsets(self._namespace, topic))
+        ]
+        return TopicInfo(topic, partitions, offline_partitions(topic, brokers))
+
+    async def brokers(self) -> dict[int, Node]:
+        """Return the running brokers by node id, oldest first."""
+        return await read_brokers(self._namespace)
+
+    async def create(
+        self,
+        name: str,
+        partitions: int = 1,
+        configs: Configs | None = None,
+        *,
+        exist_ok: bool = False,
+        replication_factor: int | None = None,
+    ) -> Topic:
+        """Create a topic with one stream per partition, and return it. Repeat the call if it was interrupted.
+
+        - `configs`: Kafka's topic configurations, such as `{"retention.ms": "60000"}`.
+        - `exist_ok`: return an existing topic unchanged.
+        - `replication_factor`: the factor that brokers report to Kafka clients. It does not affect ledger quorums.
+
+        Raises `TopicExistsError`, `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`,
+        `TopicLimitError`.
+        """
+        create = partial(self._catalog.create, name, partitions, configs, replication_factor=replication_factor)
+        try:
+            return await create()
+        except TopicExistsError:
+            await self._catalog.finish(name)  # an earlier creation or deletion may have been interrupted
+            if exist_ok:
+                return await self.get(name) or await create()
+            raise
+
+    async def alter(
+        self,
+        name: str,
+        *,
+        partitions: int | None = None,
+        configs: Configs | None = None,
+        replication_factor: int | None = None,
+    ) -> Topic:
+        """Add partitions to a topic or change its configurations, and return it. Idempotent.
+
+        - `partitions`: the new total. Keys then map to other partitions than before.
+        - `configs`: the configurations to set. None resets one to its default; those not named are kept.
+
+        Raises `TopicNotFoundError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicLimitError`.
+        """
+        changes, topic = checked_configs(configs or {}), await self._existing(name)
+        if partitions is not None and partitions != topic.partitions:
+            topic = await self._catalog.add_partitions(name, partitions)
+        if replication_factor is not None:
+            await self._catalog.declare_replication_factor(await self.identify(name), replication_factor)
+        return await self._catalog.configure(name, lambda _: changes) if changes else topic
+
+    async def awaiting_compaction(self, names: Sequence[str] = ()) -> builtins.list[Topic]:
+        """Return the topics for `enable_compaction`: the named ones, or else all that request compaction but do not
+        have it yet. Raises `TopicNotFoundError`."""
+        if names:
+            return [await self._existing(name) for name in dict.fromkeys(names)]
+        return [each for each in (await self._catalog.stored()).values() if each.awaits_compaction and each.partitions]
+
+    async def enable_compaction(self, topics: Sequence[Topic]) -> None:
+        """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent.
+
+        Raises `OldBrokerError`, `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
+        """
+        await self._catalog.enable_compaction(topics)
+
+    async def identify(self, name: str) -> Topic:
+        """Return a topic with its id, assigning one to a stream that no client has used as a topic yet.
+
+        Finds a topic whose deletion was interrupted too. Raises `TopicNotFoundError`.
+        """
+        await self._catalog.adopt([name])
+        return (await self._catalog.stored()).get(name) or await self._existing(name)
+
+    async def delete(self, topic: str | Topic, *, force: bool = False) -> None:
+        """Delete a topic with its streams and records. The offsets that groups have committed for it become void.
+
+        - `topic`: a name, or the result of `identify`, which protects a later topic of the same name.
+        - `force`: delete it although a running group consumes it.
+
+        Raises `TopicNotFoundError`, `UnsafeOperationError`. After `NotOwnerError` or `LockError`, clients no longer see
+        the topic, but a writer or subscriber still uses one of its streams: stop it and repeat the call.
+        """
+        name, topic_id = (topic, None) if isinstance(topic, str) else (topic.name, topic.id or None)
+        if not force and await self._consumers(name):
+            await asyncio.sleep(VISIBLE_AFTER_SECONDS)  # they may just have left
+            if groups := await self._consumers(name):
+                raise UnsafeOperationError(
+                    f"topic {name} is being consumed by group {', '.join(groups)}: stop the consumers, or pass force"
+                )
+        await self._catalog.delete(name, topic_id=topic_id)
+
+    async def _consumers(self, name: str) -> builtins.list[str]:
+        """Return the groups that have a member assigned to one of a topic's partitions."""
+        groups = await read_groups(self._namespace) if await self.get(name) else {}
+        return [group_id for group_id, group in groups.items() if any(topic == name for topic, _ in group.owners)]
+
+    async def _existing(self, name: str) -> Topic:
+        if (topic := await self.get(name)) is None:
+            raise topic_not_found(self._namespace, name)
+        return topic
+
+
+def topic_not_found(namespace: Namespace, name: str) -> TopicNotFoundError:
+    return TopicNotFoundError(f"there is no topic {name} in {namespace.path}; see `bookkeeper topic list`")
+
+
+def offline_partitions(topic: Topic, brokers: Container[int]) -> list[int]:
+    """Return a topic's partitions that lack a live leader. While brokers are running, a stream that no Kafka client has
+    used yet does not count as offline."""
+    return topic.offline(brokers) if topic.id or not brokers else []
