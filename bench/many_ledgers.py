@@ -54,13 +54,13 @@ class Dialer(NobodyDialer):
 class Owner:
     """No bookie fails here."""
 
-    def change_ensemble(self, change: object) -> None:
+    def _change_ensemble(self, change: object) -> None:
         raise AssertionError(change)
 
-    def give_up(self, code: int, withdraw: bool) -> None:
+    def _give_up(self, code: int, withdraw: bool) -> None:
         raise AssertionError(code)
 
-    def rest(self) -> bool:
+    def _rest(self) -> bool:
         return False
 
 

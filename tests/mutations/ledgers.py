@@ -121,7 +121,7 @@ def entries_carry_the_lac_plus_one(monkeypatch: pytest.MonkeyPatch) -> None:
 @mutation(Seeds(faults=OUTAGES))
 def new_fragment_begins_after_the_last_push(monkeypatch: pytest.MonkeyPatch) -> None:
     """ACT-7: a new fragment begins right after the LAC."""
-    original = client_writer.LedgerWriter._change_ensemble
+    original = client_writer.LedgerWriter._store_ensemble
 
     async def change(self: Any, ask: Any) -> None:
         with pytest.MonkeyPatch.context() as inside:
@@ -133,7 +133,7 @@ def new_fragment_begins_after_the_last_push(monkeypatch: pytest.MonkeyPatch) -> 
             )
             await original(self, ask)
 
-    monkeypatch.setattr(client_writer.LedgerWriter, "_change_ensemble", change)
+    monkeypatch.setattr(client_writer.LedgerWriter, "_store_ensemble", change)
 
 
 @mutation(Seeds(faults=OUTAGES), stage=Stage.MANUAL)

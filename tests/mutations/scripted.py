@@ -116,7 +116,7 @@ def a_late_watch_event_overwrites_newer_metadata(monkeypatch):
         self._versioned = new
         return True
 
-    monkeypatch.setattr(LedgerReader, "adopt_metadata", always)
+    monkeypatch.setattr(LedgerReader, "_adopt_metadata", always)
 
 
 async def retried_create(s):

@@ -105,7 +105,7 @@ def test_a_paused_deletion_keeps_the_archive_of_the_next_stream():
             await lock.release()
             await reuse_name(namespace)
             segment = (await namespace.info("events")).segments[0]
-            await namespace.offloads("events").add(Offloaded(segment, 0, 2, 2, 2, "file:///1.parquet", 9, ""))
+            await namespace.context.offloads("events").add(Offloaded(segment, 0, 2, 2, 2, "file:///1.parquet", 9, ""))
 
         with before(OffloadIndex, "clear", replace_stream), pytest.raises(LockError):
             await stream.delete(lock)

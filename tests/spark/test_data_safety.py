@@ -286,7 +286,7 @@ def test_a_file_restores_the_appended_bytes(stream, codec, monkeypatch):
             return [(r.payload, r.txid, r.sequence_id, r.position) async for r in reader]
 
     async def read(namespace):
-        copy, runtime = (await namespace.offloads("k").load())[1], namespace.client.context.runtime
+        copy, runtime = (await namespace.context.offloads("k").load())[1], namespace.client.context.runtime
         assert await find_txid(runtime, copy, 0) == DLSN(1, 0, 0)
         entries = [each async for each in read_entries(runtime, copy, DLSN(1, 0, 1), keyed=codec is Codec.RAW)]
         assert [len(stored) for _, stored in entries] == [5, 6]

@@ -214,7 +214,7 @@ def test_a_killed_job_can_be_rerun(spark: SparkSession, streams: Streams, tmp_pa
     archive, made = tmp_path / "archive", sorted(other.rglob("*.parquet"))
 
     async def forget(namespace: Namespace) -> None:
-        await namespace.offloads("killed").clear()
+        await namespace.context.offloads("killed").clear()
 
     streams.do(forget)
     directory = archive / "killed"

@@ -108,6 +108,8 @@ def test_open_ledgers_are_left_to_their_writers(spark: SparkSession, cluster: Li
         report = bookkeeper.spark.rereplicate(spark, cluster.uri, drained, writer.id)
         assert (report.done, report.plan.open, report.statuses) == (True, 1, {})
         assert not cluster.metadata(writer.id).closed
+        plan = bookkeeper.spark.rereplicate(spark, cluster.uri, drained, writer.id, recover_open=True, apply=False)
+        assert list(plan.ledgers) == [writer.id]
         report = bookkeeper.spark.rereplicate(spark, cluster.uri, drained, writer.id, recover_open=True)
         assert report.statuses == {"moved": 1}
     metadata = cluster.metadata(writer.id)

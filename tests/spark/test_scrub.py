@@ -68,6 +68,7 @@ def test_since_last_selects_unverified_ledgers(spark: SparkSession, cluster: Liv
     new = cluster.write(payloads(10, "new"))
     found = scrub(since="last")
     assert ledgers_of(found) == {damaged, writer.id, new}
+    assert bookkeeper.spark.mend(spark, cluster.uri, found, apply=False).copies
     assert bookkeeper.spark.mend(spark, cluster.uri, found).done
     scrub(since="last", sample_entries="50%")  # it has not seen it whole: that does not make it old
     assert ledgers_of(scrub(since="last")) == {damaged}

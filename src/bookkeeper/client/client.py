@@ -73,7 +73,7 @@ from .arguments import (
     custom_metadata_of,
 )
 from .context import ClientContext
-from .deprecated import recover_argument
+from .deprecated import HidesInternals, recover_argument
 from .opening import Opening
 from .placement.absent import AbsentBookies
 from .placement.free_space import FreeSpace
@@ -142,7 +142,7 @@ def connect(
     return BookKeeper(runtime, config, driver, name)
 
 
-class BookKeeper:
+class BookKeeper(HidesInternals, internal="context"):
     """A client that creates, opens, lists and deletes ledgers. Create one with `connect`.
 
     Operations raise `ClientClosedError` after `close`, and `MetadataStoreError` if the metadata store fails.
@@ -434,7 +434,7 @@ class BookKeeper:
         metadata = await self._create(shape, ledger_id)
         writer = kind(self.context, metadata, *shape.keys(), write_flags=flags)
         if self._may_degrade(shape):
-            writer.expect_absent_bookies()
+            writer._expect_absent_bookies()
         return writer
 
     def _may_degrade(self, shape: LedgerShape) -> bool:
@@ -636,7 +636,7 @@ class BookKeeper:
         reader = LedgerReader(self.context, metadata, digest, key)
         try:
             if follow or not reader.closed:
-                reader.follow_metadata()
+                reader._follow_metadata()
             if not reader.closed:
                 await reader.read_last_add_confirmed()
             if self.context.closed:

@@ -197,7 +197,7 @@ class Store(Protocol):
 class IdleWriter(Protocol):
     """A writer that has released its bookie connections while idle, and so must be told when the client closes."""
 
-    def client_closed(self) -> None:
+    def _client_closed(self) -> None:
         """Stop, because the client was closed."""
 
 
@@ -236,7 +236,7 @@ class ClientContext:
         """Tell idle writers that the client was closed. Active writers find out when their connections close."""
         for writer in list(self.idle_writers):
             with guarded("stopping a writer of a closed client"):
-                writer.client_closed()
+                writer._client_closed()
 
     def clock(self, interval: float) -> SharedClock:
         """The periodic timer that writers share to check for timed-out adds every `interval` seconds."""

@@ -1,11 +1,53 @@
-"""Resolves deprecated argument names. Call these functions directly from a public method, so that the warning points to
-the user's code."""
+"""Keeps deprecated names working: released internals of public classes, and old names of arguments.
+
+Call the argument functions directly from a public method, so that the warning points to the user's code.
+"""
 
 from __future__ import annotations
 
+import functools
 import warnings
+from abc import ABCMeta
+from collections.abc import Callable
+from typing import Any, ClassVar
 
 from ..errors import IncorrectParameterError, WrongTypeError
+
+
+class _HidingType(ABCMeta):  # so that a subclass can still inherit from an abstract class
+    _hidden: frozenset[str]
+
+    def __dir__(cls) -> list[str]:
+        return [name for name in super().__dir__() if name not in cls._hidden]
+
+
+class HidesInternals(metaclass=_HidingType):
+    """Base of public classes that were released with internal members. `dir()` omits those. Subclasses declare:
+
+    - `deprecated`: the former names of methods that now start with an underscore. Each becomes an alias that warns.
+    - `internal`: members that other packages of this project use.
+    """
+
+    __slots__ = ()
+    _hidden: ClassVar[frozenset[str]] = frozenset()
+
+    def __init_subclass__(cls, deprecated: str = "", internal: str = "", **options: Any) -> None:
+        super().__init_subclass__(**options)
+        cls._hidden |= {*deprecated.split(), *internal.split()}
+        for name in deprecated.split():
+            setattr(cls, name, _alias(name, getattr(cls, f"_{name}")))
+
+    def __dir__(self) -> list[str]:
+        return [name for name in super().__dir__() if name not in self._hidden]
+
+
+def _alias(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def alias(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        warnings.warn(f"{type(self).__name__}.{name} is internal and deprecated", DeprecationWarning, stacklevel=2)
+        return getattr(self, method.__name__)(*args, **kwargs)
+
+    return alias
 
 
 def recover_argument(recover: bool, recovery: bool | None) -> bool:

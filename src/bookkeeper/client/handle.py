@@ -7,9 +7,10 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest
 from ..quorum.distribution import schedule_of
 from .context import ClientContext
+from .deprecated import HidesInternals
 
 
-class LedgerHandle:
+class LedgerHandle(HidesInternals, deprecated="adopt_metadata"):
     """An open ledger with its cached metadata, digest calculator and master key.
 
     Updates from watches, reloads and this client's own changes can arrive in any order, so the metadata is replaced
@@ -55,8 +56,8 @@ class LedgerHandle:
         """Text that a subclass appends to the ledger's state in `repr`."""
         return ""
 
-    def adopt_metadata(self, new: Versioned[LedgerMetadata]) -> bool:
-        """Internal: replace the cached metadata if `new` has a higher version. Returns whether it was replaced."""
+    def _adopt_metadata(self, new: Versioned[LedgerMetadata]) -> bool:
+        """Replace the cached metadata if `new` has a higher version. Returns whether it was replaced."""
         old = self._versioned
         if new.version <= old.version:
             return False

@@ -379,7 +379,7 @@ class ReadableLedger(LedgerHandle):
         """Reload the ledger's metadata and return it. Raises `MetadataStoreError`."""
         self._check_open()
         try:
-            self.adopt_metadata(await self._context.driver.ledgers.read(self.id, fresh=True))
+            self._adopt_metadata(await self._context.driver.ledgers.read(self.id, fresh=True))
         except MetadataError as error:
             self._check_open()
             raise from_metadata_error(error, self.id) from error

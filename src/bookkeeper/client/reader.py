@@ -21,7 +21,7 @@ WATCH_RETRY_SECONDS = 1.0
 """Seconds until a failed metadata watch is restarted."""
 
 
-class LedgerReader(ReadableLedger):
+class LedgerReader(ReadableLedger, deprecated="follow_metadata"):
     """A read handle, returned by `BookKeeper.open_ledger`.
 
     Use it with `async with`, or call `close`. A reader that is garbage collected while it watches the ledger's metadata
@@ -57,7 +57,7 @@ class LedgerReader(ReadableLedger):
             self._lac = new.last_entry_id
             self._length = new.length
 
-    def follow_metadata(self) -> None:
+    def _follow_metadata(self) -> None:
         """Keep the metadata up to date until the reader is closed. Idempotent."""
         if self._watch is None:
             following = _follow(weakref.ref(self), self.id, self._context)
@@ -108,6 +108,6 @@ async def _follow(reader: weakref.ref[LedgerReader], ledger_id: int, context: Cl
 def _apply(reader: LedgerReader | None, versioned: Versioned[LedgerMetadata] | None) -> None:
     """Apply one metadata change. None means that the ledger was deleted."""
     if reader is not None and versioned is not None:
-        reader.adopt_metadata(versioned)
+        reader._adopt_metadata(versioned)
     elif reader is not None:
         reader._deleted = True

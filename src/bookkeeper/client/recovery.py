@@ -246,7 +246,7 @@ class _Attempt:
         try:
             entry_id = adds.sender.push(action.payload)
         except LedgerClosedError:
-            # A bookie had to be replaced first and could not be: `give_up` has reported it.
+            # A bookie had to be replaced first and could not be: `_give_up` has reported it.
             assert self._result.done()
             return
         assert entry_id == action.entry_id
@@ -269,7 +269,7 @@ class _Attempt:
     def _on_confirmed(self, entries: range) -> None:
         self._do(self.recovery.on_written_back(len(entries)))
 
-    def change_ensemble(self, change: AskForChange) -> None:
+    def _change_ensemble(self, change: AskForChange) -> None:
         """Replace bookies that failed to store a recovered entry. The new ensemble is saved only at close."""
         adds = self._adds
         assert adds is not None
@@ -292,13 +292,13 @@ class _Attempt:
         metadata = self._metadata
         return self._context.placement.replace(metadata.quorums, metadata.custom_metadata, ensemble, index, excluded)
 
-    def give_up(self, code: int, withdraw: bool) -> None:  # noqa: ARG002
+    def _give_up(self, code: int, withdraw: bool) -> None:  # noqa: ARG002
         """Fail the recovery with error `code`, because a recovered entry cannot be written to an ack quorum."""
         assert self._adds is not None
         self._adds.stop(code)
         self._do(self.recovery.on_write_back_failed(code))
 
-    def copies_missed(self) -> None:
+    def _copies_missed(self) -> None:
         """Add the failed bookies that were not replaced to `skipped`, so that the ledger is marked under-replicated."""
         assert self._adds is not None
         keeper = self._adds.keeper
@@ -306,6 +306,6 @@ class _Attempt:
         if all(bookie in keeper.ensemble for bookie in self._context.placement.writable):
             self.skipped.update(keeper.delayed.values())
 
-    def rest(self) -> bool:
+    def _rest(self) -> bool:
         """Decline to release the idle add pipeline, because a recovery is never idle for long. Always returns False."""
         return False

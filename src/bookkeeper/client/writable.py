@@ -65,7 +65,9 @@ _get_running_loop = asyncio._get_running_loop
 """Like `asyncio.get_running_loop`, but returns None if no loop is running, as in a forked process."""
 
 
-class WritableLedger(ReadableLedger):
+class WritableLedger(
+    ReadableLedger, deprecated="change_ensemble client_closed copies_missed expect_absent_bookies give_up rest"
+):
     """Operations shared by `LedgerWriter` and `LedgerAdvWriter`."""
 
     __slots__ = ("_active", "_loop", "_unchecked_limit")  # accessed by every append
@@ -108,8 +110,8 @@ class WritableLedger(ReadableLedger):
         self._end_event: asyncio.Event | None = None  # created by the first `wait_closed`
         context.idle_writers.add(self)
 
-    def expect_absent_bookies(self) -> None:
-        """Internal: have the first append replace or skip the bookies that are not writable, without trying them.
+    def _expect_absent_bookies(self) -> None:
+        """Have the first append replace or skip the bookies that are not writable, without trying them.
 
         That takes the path of an ensemble change, so nothing is acknowledged before the ledger is marked.
         """
@@ -155,8 +157,8 @@ class WritableLedger(ReadableLedger):
             active.stop(self._ended_with)
         return active
 
-    def rest(self) -> bool:
-        """Internal: if the writer is idle, release the objects that send its adds. Returns whether it did so."""
+    def _rest(self) -> bool:
+        """If the writer is idle, release the objects that send its adds. Returns whether it did so."""
         active = self._active
         if active is None or self._state is not WriterState.OPEN or self._context.closed or not active.is_idle:
             return False
@@ -166,10 +168,10 @@ class WritableLedger(ReadableLedger):
         self._context.idle_writers.add(self)
         return True
 
-    def client_closed(self) -> None:
-        """Internal: stop, because the client was closed. Only idle writers need this call; the others are notified
+    def _client_closed(self) -> None:
+        """Stop, because the client was closed. Only idle writers need this call; the others are notified
         through their bookie connections."""
-        self.give_up(ClientClosedError.code, withdraw=False)
+        self._give_up(ClientClosedError.code, withdraw=False)
 
     # --- what it knows ---
 
@@ -267,7 +269,7 @@ class WritableLedger(ReadableLedger):
         checked later, by the code that queues the add."""
         if self._state is WriterState.UNABLE:
             assert self._unable is not None
-            self.give_up(self._unable.code, withdraw=False)
+            self._give_up(self._unable.code, withdraw=False)
             raise self._unable
         if len(data) > self._largest_payload:
             raise IncorrectParameterError(
@@ -339,7 +341,7 @@ class WritableLedger(ReadableLedger):
         if bookie is not None and not (self._state.ended or self._context.closed):
             why = f"the connection to {bookie} ended, so unforced entries may be lost; write them to a new ledger"
             code = ExplainedCode(WriteError.code, why)
-            self.give_up(code, withdraw=False)
+            self._give_up(code, withdraw=False)
             raise from_code(code, ledger_id=self._ledger_id, bookie=bookie)
 
     async def _force_one(self, bookie: BookieId) -> BKError | None:
@@ -353,16 +355,16 @@ class WritableLedger(ReadableLedger):
 
     # --- ensemble changes ---
 
-    def change_ensemble(self, change: AskForChange) -> None:
-        """Internal: start replacing failed bookies."""
+    def _change_ensemble(self, change: AskForChange) -> None:
+        """Start replacing failed bookies."""
         if self._context.closed:
-            self.give_up(ClientClosedError.code, withdraw=False)
+            self._give_up(ClientClosedError.code, withdraw=False)
             return
         self._change = self._context.tasks.spawn(
-            self._change_ensemble(change), name=f"ensemble change of ledger {self._ledger_id}"
+            self._store_ensemble(change), name=f"ensemble change of ledger {self._ledger_id}"
         )
 
-    async def _change_ensemble(self, change: AskForChange) -> None:
+    async def _store_ensemble(self, change: AskForChange) -> None:
         adds = self._adds
         attempt = EnsembleChange(self._context, self, adds, change, self._choose)
         try:
@@ -384,7 +386,7 @@ class WritableLedger(ReadableLedger):
         except Exception:
             adds.carry_out(GiveUp(UnexpectedError.code))
             raise
-        self.adopt_metadata(stored)
+        self._adopt_metadata(stored)
         if self._state.ended:
             return
         if stored.value.state is not LedgerState.OPEN:
@@ -403,8 +405,8 @@ class WritableLedger(ReadableLedger):
         )
         adds.carry_out(adds.keeper.on_changed(ensemble))
 
-    def copies_missed(self) -> None:
-        """Internal: called when the writer skips a failed bookie. Starts the background work that marks the ledger as
+    def _copies_missed(self) -> None:
+        """Called when the writer skips a failed bookie. Starts the background work that marks the ledger as
         under-replicated and waits for the bookie to return."""
         self._degraded_writes().watch(self._adds)
 
@@ -419,8 +421,8 @@ class WritableLedger(ReadableLedger):
 
     # --- the end ---
 
-    def give_up(self, code: int, withdraw: bool) -> None:
-        """Internal: stop the writer, fail its pending appends with `code`, and close the ledger. If `withdraw` is set
+    def _give_up(self, code: int, withdraw: bool) -> None:
+        """Stop the writer, fail its pending appends with `code`, and close the ledger. If `withdraw` is set
         or the client is closed, the ledger is left for recovery to close."""
         if self._state.ended:
             return
@@ -471,7 +473,7 @@ class WritableLedger(ReadableLedger):
         outcome = await close_metadata(self._context, self, last_entry_id, length)
         if isinstance(outcome, BKError):
             return outcome
-        self.adopt_metadata(outcome)
+        self._adopt_metadata(outcome)
         if last_entry_id < 0 and self._degraded is not None and self._degraded.marked:
             await withdraw_mark(self._context, self._ledger_id)
         return None

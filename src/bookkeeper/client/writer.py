@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterable, Iterable, Iterator
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator
 
 from ..errors import BKError, LedgerClosedError, from_code
 from ..runtime.loop_thread import thread_ident
@@ -20,7 +20,7 @@ ENTRY_BYTES = 64
 """Approximate bytes of an add frame besides its payload."""
 
 
-class LedgerWriter(WritableLedger):
+class LedgerWriter(WritableLedger, deprecated="confirm_many send_many"):
     """The writer of a ledger, returned by `BookKeeper.create_ledger`. Entry ids start at 0.
 
     Leaving `async with` closes the ledger. A cancelled append may still become part of the ledger.
@@ -99,12 +99,12 @@ class LedgerWriter(WritableLedger):
                 async for data in payloads:
                     ids.append(await self._send(data))  # noqa: PERF401 - those before a failure count
         else:
-            await self.send_many(payloads, ids)
-        await self.confirm_many(ids)
+            await self._send_many(payloads, ids)
+        await self._confirm_many(ids)
         return ids
 
-    async def send_many(self, payloads: Iterable[Payload], ids: list[int]) -> None:
-        """Internal: send each payload and add its entry id to `ids`. `confirm_many` awaits the acknowledgements."""
+    async def _send_many(self, payloads: Iterable[Payload], ids: list[int]) -> None:
+        """Send each payload and add its entry id to `ids`. `_confirm_many` awaits the acknowledgements."""
         with self._listing_acknowledged(ids):
             for data in payloads:
                 payload = self._checked(data)  # `_send`, without a coroutine for each entry
@@ -115,8 +115,8 @@ class LedgerWriter(WritableLedger):
                     await self._enter(len(payload))
                 ids.append(active.sender.push(payload))
 
-    async def confirm_many(self, ids: list[int]) -> None:
-        """Internal: wait until the entries `ids`, already sent by `send_many`, are acknowledged."""
+    async def _confirm_many(self, ids: list[int]) -> None:
+        """Wait until the entries `ids`, already sent by `_send_many`, are acknowledged."""
         with self._listing_acknowledged(ids):
             if ids:
                 await self._adds.confirmed(ids[-1])
@@ -150,6 +150,13 @@ class LedgerWriter(WritableLedger):
         if not active.gate.try_enter():
             await self._enter(len(payload))
         return active.sender.push(payload)
+
+
+def append_many_steps(
+    writer: LedgerWriter,
+) -> tuple[Callable[[Iterable[Payload], list[int]], Awaitable[None]], Callable[[list[int]], Awaitable[None]]]:
+    """Return the sending and the confirming half of `append_many`, which the blocking writer calls separately."""
+    return writer._send_many, writer._confirm_many
 
 
 class LedgerAdvWriter(WritableLedger):

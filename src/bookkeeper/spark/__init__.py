@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from ..types import parse_bookie_id
 from .launch import require_packages
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from .jobs.ingest_continuous import ContinuousIngest
     from .jobs.offloading import OffloadReport
     from .jobs.rebuild import RebuildReport
-    from .jobs.replica_repair import MendReport
-    from .jobs.rereplicate import RereplicateReport
+    from .jobs.replica_repair import MendPlan, MendReport
+    from .jobs.rereplicate import RereplicatePlan, RereplicateReport
     from .jobs.running import OnProgress
     from .jobs.scrub import ScrubReport
     from .jobs.usage import UsageReport
@@ -356,6 +356,36 @@ def offload(
     return work.offload(spark, job, apply=apply, on_progress=on_progress)
 
 
+@overload
+def rereplicate(
+    spark: SparkSession,
+    uri: str,
+    lost: Sequence[str],
+    ledgers: str | int = "all",
+    *,
+    apply: Literal[False],
+    **options: Any,
+) -> RereplicatePlan: ...
+
+
+@overload
+def rereplicate(
+    spark: SparkSession,
+    uri: str,
+    lost: Sequence[str],
+    ledgers: str | int = "all",
+    *,
+    apply: Literal[True] = True,
+    **options: Any,
+) -> RereplicateReport: ...
+
+
+@overload
+def rereplicate(
+    spark: SparkSession, uri: str, lost: Sequence[str], ledgers: str | int = "all", *, apply: bool, **options: Any
+) -> RereplicateReport | RereplicatePlan: ...
+
+
 def rereplicate(
     spark: SparkSession,
     uri: str,
@@ -365,15 +395,17 @@ def rereplicate(
     recover_open: bool = False,
     rate: int = -1,
     at_once: int | None = None,
+    apply: bool = True,
     on_progress: OnProgress | None = None,
     **options: Any,
-) -> RereplicateReport:
+) -> RereplicateReport | RereplicatePlan:
     """Re-replicate the data of lost bookies and remove them from the ledgers' ensembles.
 
     - `lost`: bookie ids. A running bookie is drained.
     - `recover_open`: fence, close and copy open ledgers too. By default they are skipped.
     - `rate`: maximum bytes per second read by each task; -1 for no limit.
     - `at_once`: maximum number of concurrent tasks.
+    - `apply`: with False, change nothing and return the plan.
     - `options`: read options.
 
     Safe to rerun, and to run alongside autorecovery. Raises `ConfigurationError` for an invalid bookie id.
@@ -382,6 +414,8 @@ def rereplicate(
     from .jobs import rereplicate as job
 
     bookies = [parse_bookie_id(name) for name in lost]
+    if not apply:
+        return job.plan_rereplicate(parsed, bookies, recover_open=recover_open)
     return job.rereplicate(
         spark, parsed, bookies, recover_open=recover_open, rate=rate, at_once=at_once, on_progress=on_progress
     )
@@ -454,6 +488,24 @@ def scrub(
     return job.scrub(spark, parsed, choice, state=state, on_progress=on_progress)
 
 
+@overload
+def mend(
+    spark: SparkSession, uri: str, found: ScrubReport | DataFrame, *, apply: Literal[False], **options: Any
+) -> MendPlan: ...
+
+
+@overload
+def mend(
+    spark: SparkSession, uri: str, found: ScrubReport | DataFrame, *, apply: Literal[True] = True, **options: Any
+) -> MendReport: ...
+
+
+@overload
+def mend(
+    spark: SparkSession, uri: str, found: ScrubReport | DataFrame, *, apply: bool, **options: Any
+) -> MendReport | MendPlan: ...
+
+
 def mend(
     spark: SparkSession,
     uri: str,
@@ -461,14 +513,16 @@ def mend(
     *,
     rate: int = -1,
     at_once: int | None = None,
+    apply: bool = True,
     on_progress: OnProgress | None = None,
     **options: Any,
-) -> MendReport:
+) -> MendReport | MendPlan:
     """Rewrite the missing, damaged and divergent replicas that a scrub found.
 
     - `found`: a scrub report or its rows.
     - `rate`: maximum bytes per second read by each task; -1 for no limit.
     - `at_once`: maximum number of concurrent tasks.
+    - `apply`: with False, change nothing and return the plan.
     - `options`: read options.
 
     Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
@@ -478,6 +532,8 @@ def mend(
     from .jobs.scrub import ScrubReport
 
     rows = found.rows if isinstance(found, ScrubReport) else found
+    if not apply:
+        return job.plan_mend(rows)
     return job.mend(spark, parsed, rows, rate=rate, at_once=at_once, on_progress=on_progress)
 
 

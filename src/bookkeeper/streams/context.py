@@ -9,6 +9,7 @@ from .ledgers import Replication, StreamLedgers
 from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
+from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy
 from .settings import SettingsRecord, StreamSettings
 
@@ -39,6 +40,10 @@ class NamespaceContext:
     def settings(self, name: str) -> StreamSettings:
         """Return access to the policy and schema of a stream, which need not exist."""
         return StreamSettings(self.tree, self.logs, name, self.check_writable)
+
+    def offloads(self, name: str) -> OffloadIndex:
+        """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
+        return OffloadIndex(self.tree, self.logs.paths(name))
 
     def check_writable(self) -> None:
         """Raise `Unsupported` if the namespace is federated, and therefore read-only."""

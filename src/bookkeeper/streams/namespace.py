@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import unquote
 
 from ..client.client import BookKeeper
+from ..client.deprecated import HidesInternals
 from ..client.opening import Opening
 from ..errors import (
     BookKeeperError,
@@ -115,7 +116,7 @@ class StreamInfo:
         return sum(segment.stored_records for segment in self.segments)
 
 
-class Namespace:
+class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_store", internal="context"):
     """A set of named streams, returned by `open_namespace`. An async context manager."""
 
     def __init__(
@@ -308,7 +309,7 @@ class Namespace:
         """
         return await recover_abandoned(self.context, name)
 
-    async def segment_store(self, name: str) -> SegmentStore:
+    async def _segment_store(self, name: str) -> SegmentStore:
         """Return a caching view of a stream's segments, for repeated polling. Raises `StreamNotFoundError`."""
         store = (await self._stream(name)).segments
         store.rereads_counters = True
@@ -681,16 +682,16 @@ class Namespace:
         self.context.check_writable()
         return Subscriptions(self.context.tree, self.context.logs.paths(name), segments)
 
-    async def release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+    async def _release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
         """Delete the ledgers of a stream's oldest segments for the offload job, which has verified their files.
 
         Returns the deleted segments. Raises `StreamNotFoundError`, `StreamConflictError`.
         """
         return await (await self._writable(name)).truncation().release(segments)
 
-    def offloads(self, name: str) -> OffloadIndex:
+    def _offloads(self, name: str) -> OffloadIndex:
         """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
-        return OffloadIndex(self.context.tree, self.context.logs.paths(name))
+        return self.context.offloads(name)
 
     def list(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below it.

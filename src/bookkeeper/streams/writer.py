@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from ..client.arguments import Payload, check_payloads
+from ..client.deprecated import HidesInternals
 from ..errors import IncorrectParameterError, NotOwnerError
 from ..runtime.api import Runtime
 from .accumulator import BATCH_BYTES, BATCH_RECORDS, Accumulator, Action, Batch, Positions, TxidSequence
@@ -104,7 +105,7 @@ class WriterCore:
         self.sender.set_policy(self.policy)
 
 
-class StreamWriter:
+class StreamWriter(HidesInternals, internal="core"):
     """The exclusive writer of a stream, returned by `Namespace.open_writer`.
 
         async with namespace.open_writer("orders", create=True) as writer:

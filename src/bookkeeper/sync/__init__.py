@@ -20,11 +20,14 @@ Names, arguments and errors match the asyncio API. Futures are `concurrent.futur
 """
 
 from .client import BookKeeper, connect
+from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
 from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
 from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWriter, Subscriptions, open_namespace
 
 __all__ = [
+    "AclAdmin",
     "BookKeeper",
+    "GroupAdmin",
     "LedgerAdvWriter",
     "LedgerReader",
     "LedgerWriter",
@@ -34,6 +37,8 @@ __all__ = [
     "StreamReader",
     "StreamWriter",
     "Subscriptions",
+    "TopicAdmin",
+    "UserAdmin",
     "connect",
     "open_namespace",
 ]

@@ -10,7 +10,7 @@ from ..client.client import BookieInfo
 from ..client.deprecated import recover_argument
 from ..config import ClientConfiguration
 from ..errors import ClientClosedError
-from ..metadata.api import MetadataDriver
+from ..metadata.api import MetadataDriver, Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.availability import Availability
 from ..runtime import Runtime
@@ -183,6 +183,21 @@ class BookKeeper(ClosedAtExit, Blocking):
         )
         return LedgerReader(self._call(opening, timeout), self._thread)
 
+    def open_ledger_as_admin(
+        self,
+        ledger_id: int,
+        *,
+        recover: bool = False,
+        keep_update_metadata: bool = False,
+        recovery: bool | None = None,
+        timeout: float | None = None,
+    ) -> LedgerReader:
+        """Open a ledger with the password and digest type stored in its metadata."""
+        opening = self._client.open_ledger_as_admin(
+            ledger_id, recover=recover_argument(recover, recovery), keep_update_metadata=keep_update_metadata
+        )
+        return LedgerReader(self._call(opening, timeout), self._thread)
+
     def recover_ledger(
         self,
         ledger_id: int,
@@ -215,6 +230,12 @@ class BookKeeper(ClosedAtExit, Blocking):
     ) -> LedgerMetadata:
         """Return a ledger's metadata without opening the ledger."""
         return self._call(self._client.get_ledger_metadata(ledger_id, fresh=fresh), timeout)
+
+    def get_versioned_metadata(
+        self, ledger_id: int, *, fresh: bool = False, timeout: float | None = None
+    ) -> Versioned[LedgerMetadata]:
+        """Like `get_ledger_metadata`, but include the version in the store."""
+        return self._call(self._client.get_versioned_metadata(ledger_id, fresh=fresh), timeout)
 
     def is_closed(self, ledger_id: int, *, timeout: float | None = None) -> bool:
         """Return whether the ledger is closed. Raises `NoSuchLedgerOnMetadataError`."""

@@ -16,7 +16,8 @@ from ..client.deprecated import poll_timeout_argument
 from ..client.entry import LastConfirmedAndEntry, LedgerEntry
 from ..client.readable import ReadableLedger
 from ..config import ClientConfiguration
-from ..errors import ClientClosedError
+from ..errors import BKError, ClientClosedError
+from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.loop_thread import LoopThread
 from .appends import AppendQueue, Post, append_all
@@ -46,6 +47,11 @@ class Readable(Blocking):
     def metadata(self) -> LedgerMetadata:
         """The cached metadata of the ledger."""
         return self._ledger.metadata
+
+    @property
+    def versioned_metadata(self) -> Versioned[LedgerMetadata]:
+        """The cached metadata with its version."""
+        return self._ledger.versioned_metadata
 
     @property
     def closed(self) -> bool:
@@ -190,6 +196,21 @@ class Writer(Readable):
         """The highest entry id assigned so far, or -1."""
         return self._ledger.last_add_pushed
 
+    @property
+    def largest_payload(self) -> int:
+        """The maximum payload size in bytes, derived from `nettyMaxFrameSizeBytes`."""
+        return self._ledger.largest_payload
+
+    @property
+    def failure(self) -> BKError | None:
+        """The error that stopped this writer. None while it works, and after a normal close."""
+        return self._ledger.failure
+
+    def wait_closed(self, *, timeout: float | None = None) -> None:
+        """Wait until the writer has closed or failed, and has finished any attempt to close the ledger."""
+        with contextlib.suppress(ClientClosedError):  # that ends every writer
+            self._call(self._ledger.wait_closed(), timeout)
+
     def flush(self, *, timeout: float | None = None) -> int:
         """Wait until all earlier appends are acknowledged, and return the last entry id."""
         deadline = Deadline(timeout)
@@ -299,14 +320,27 @@ class LedgerAdvWriter(Writer):
         self._queue.post(post, urgent=entry_id <= self._ledger.last_add_confirmed + 1)
         return post.future
 
+    def write_soon(
+        self, entry_id: int, data: Payload, *, timeout: float | None = None
+    ) -> concurrent.futures.Future[int]:
+        """Like `write_nowait`, but wait up to `timeout` seconds for capacity."""
+        # Like `write`, this bypasses the queue: that admits threads in order, so a low id could wait behind a gap.
+        pending = self._call(self._ledger.write_soon(entry_id, self._queue.checked(data)), timeout)
+        return self._submit(asyncio.wait_for(pending, None))
+
 
 class _InOrder:
     """Adapts a writer that assigns entry ids to the append queue."""
 
     def __init__(self, ledger: aio_writer.LedgerWriter) -> None:
         self._ledger = ledger
-        self.send_many = ledger.send_many
-        self.confirm_many = ledger.confirm_many
+        self._send_many, self._confirm_many = aio_writer.append_many_steps(ledger)
+
+    async def send_many(self, payloads: list[bytes], ids: list[int]) -> None:
+        await self._send_many(payloads, ids)
+
+    async def confirm_many(self, ids: list[int]) -> None:
+        await self._confirm_many(ids)
 
     def start(self, post: Post) -> asyncio.Future[int]:
         assert isinstance(post.payload, bytes)

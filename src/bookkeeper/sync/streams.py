@@ -82,6 +82,7 @@ from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
 from .iterator import BlockingIterator
+from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
 
 T = TypeVar("T")
 
@@ -118,7 +119,7 @@ def open_namespace(
         )
 
     try:
-        return Namespace(Blocking(thread)._call(start(), timeout), thread, owns_thread=client is None)
+        return Namespace(Blocking(thread)._call(start(), timeout), thread, client)
     except BaseException:
         if client is None:
             thread.stop()
@@ -132,12 +133,22 @@ class Namespace(ClosedAtExit, Blocking):
     `bookkeeper.Namespace` for arguments, results and errors.
     """
 
-    def __init__(self, namespace: AsyncNamespace, thread: LoopThread, *, owns_thread: bool) -> None:
+    def __init__(self, namespace: AsyncNamespace, thread: LoopThread, client: BookKeeper | None) -> None:
         super().__init__(thread)
         self._namespace = namespace
-        self._owns_thread = owns_thread
+        self._owns_thread = client is None
         self.path = namespace.path
         """The namespace's path in its metadata store."""
+        self.client = client or BookKeeper(namespace.client, thread)
+        """The client of the cluster that stores the ledgers."""
+        self.topics = TopicAdmin(namespace.topics, thread)
+        """The Kafka topics."""
+        self.groups = GroupAdmin(namespace.groups, thread)
+        """The Kafka consumer groups."""
+        self.acls = AclAdmin(namespace.acls, thread)
+        """The ACLs that brokers enforce."""
+        self.users = UserAdmin(namespace.users, thread)
+        """The users that log in to brokers with a stored password."""
 
     def __repr__(self) -> str:
         return repr(self._namespace)

@@ -314,8 +314,8 @@ async def test_offloaded_segments_are_fetched_from_their_files(k, tmp_path, monk
         path = str(tmp_path / f"{segment.number}.parquet")
         pq.write_table(pa.Table.from_pylist(rows, metadata={"bookkeeper.sums": "s", "bookkeeper.codec": "raw"}), path)
         copy = Offloaded(segment, segment.sequence_id, segment.last_entry + 2, 100, len(rows), path, 1, "s")
-        await k.ns.offloads("t/0").add(copy)
-    assert len(await k.ns.release_offloaded("t/0", segments)) == 2
+        await k.ns.context.offloads("t/0").add(copy)
+    assert len(await k.ns._release_offloaded("t/0", segments)) == 2
     await k.restart()
     assert await k.records(size=100) == sent
     for offset in (1, 19, segments[1].sequence_id + 7):

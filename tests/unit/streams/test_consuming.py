@@ -185,8 +185,8 @@ async def offload(ns, folder, count):
         path = str(folder / f"{segment.number}.parquet")
         pq.write_table(pa.Table.from_pylist(rows, metadata={"bookkeeper.sums": "sums"}), path)
         copy = Offloaded(segment, segment.sequence_id, segment.last_entry + 2, 100, len(rows), path, 1, "sums")
-        await ns.offloads("a").add(copy)
-    assert len(await ns.release_offloaded("a", segments)) == count
+        await ns.context.offloads("a").add(copy)
+    assert len(await ns._release_offloaded("a", segments)) == count
     return records
 
 

@@ -292,12 +292,12 @@ async def test_an_existing_namespace_merges_only_once_that_is_enabled_without_ol
 
 async def test_a_stream_is_either_merged_or_offloaded(ns):
     await write(ns, *"abc")
-    await ns.offloads("a").add(Offloaded((await ns.info("a")).segments[0], 0, 1, 1, 1, "file:///a", 1, ""))
+    await ns.context.offloads("a").add(Offloaded((await ns.info("a")).segments[0], 0, 1, 1, 1, "file:///a", 1, ""))
     assert (await ns.compact("a")).merged == 0
-    await ns.offloads("a").clear()
+    await ns.context.offloads("a").clear()
     assert (await ns.compact("a")).merged == 2
     with pytest.raises(Unsupported, match="compacted or merged"):
-        await ns.offloads("a").add(Offloaded((await ns.info("a")).segments[1], 2, 1, 1, 1, "file:///b", 1, ""))
+        await ns.context.offloads("a").add(Offloaded((await ns.info("a")).segments[1], 2, 1, 1, 1, "file:///b", 1, ""))
 
 
 async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns):

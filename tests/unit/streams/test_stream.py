@@ -91,7 +91,7 @@ async def test_the_segment_cache_is_freed_with_its_handle(ns):
 
 async def test_a_segment_store_reads_its_counters_at_the_first_load(ns):
     await ns.create("a")
-    store = await ns.segment_store("a")
+    store = await ns._segment_store("a")
     await append(ns, b"first")
     assert (await store.load()).max_segment == 1
 

@@ -60,18 +60,18 @@ class AddOwner(Protocol):
     """The callbacks from an `AddPipeline` to the writer or ledger recovery that uses it. They can be called
     synchronously, in the middle of an append."""
 
-    def change_ensemble(self, change: AskForChange) -> None:
+    def _change_ensemble(self, change: AskForChange) -> None:
         """Try to replace the failed bookies listed in `change`. Report the outcome to the `EnsembleKeeper`, and pass
         the `Decision` that it returns to `AddPipeline.carry_out`."""
 
-    def give_up(self, code: int, withdraw: bool) -> None:
+    def _give_up(self, code: int, withdraw: bool) -> None:
         """Stop adding after the fatal error `code`. A writer then closes its ledger, unless `withdraw` tells it to
         leave that to ledger recovery."""
 
-    def copies_missed(self) -> None:
+    def _copies_missed(self) -> None:
         """Arrange the repair of entries that lack a replica because a failed bookie stays in the ensemble."""
 
-    def rest(self) -> bool:
+    def _rest(self) -> bool:
         """Offer the idle owner the chance to call `AddPipeline.release`. Returns whether it did."""
 
 
@@ -207,7 +207,7 @@ class AddPipeline:
         self.sender.follow_keeper()
         owner = self._owner()
         if owner is not None and (self.keeper.skipped or self.keeper.delayed):
-            owner.copies_missed()
+            owner._copies_missed()
         if decision is None:
             return
         if isinstance(decision, Resend):
@@ -225,7 +225,7 @@ class AddPipeline:
             else:
                 self._ask_owner(decision)
         elif isinstance(decision, GiveUp):
-            owner.give_up(decision.code, decision.withdraw)
+            owner._give_up(decision.code, decision.withdraw)
 
     def _ask_owner(self, change: AskForChange) -> None:
         owner = self._owner()
@@ -238,7 +238,7 @@ class AddPipeline:
             barred = self.pacing.barred()
         else:
             barred = self.pacing.barred_without_quorum(self._context.placement.writable, self._context.runtime.now())
-        owner.change_ensemble(replace(change, barred=tuple(barred)))
+        owner._change_ensemble(replace(change, barred=tuple(barred)))
 
     def _retry(self) -> None:
         self.keeper.changes_disabled = self._context.ensemble_change_disabled
@@ -257,7 +257,7 @@ class AddPipeline:
             self._deadlines.stop()
             return
         if not self.window.open:
-            if self._deadlines.quiet(self.window.lap) and ((owner := self._owner()) is None or owner.rest()):
+            if self._deadlines.quiet(self.window.lap) and ((owner := self._owner()) is None or owner._rest()):
                 self._deadlines.stop()
             return
         if not self.window.any_before(self._deadlines.clock.tick - 1):

@@ -240,9 +240,9 @@ async def _is_compacted(namespace: Namespace, name: str) -> bool:
 
 
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
-    index = namespace.offloads(name)
+    index = namespace.context.offloads(name)
     life = await index.life()
-    segments = (await (await namespace.segment_store(name)).load()).segments
+    segments = (await (await Stream.load(namespace.context, name)).segments.load()).segments
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows
@@ -337,7 +337,7 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
     copy = Offloaded(
         segment, segment.sequence_id, unit.entries, unit.bytes, made.rows, unit.uri, made.file_bytes, made.sums
     )
-    here.run(namespace.offloads(unit.stream).add(copy, unit.life))
+    here.run(namespace.context.offloads(unit.stream).add(copy, unit.life))
     return copy
 
 
@@ -371,7 +371,7 @@ async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMet
     read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
     if len(read) < len(plan.doomed):
         plan.kept = {**_named(plan.name, plan.doomed[len(read)]), "reason": "a subscriber has not read past it"}
-    return await namespace.release_offloaded(plan.name, read)
+    return await (await Stream.load(namespace.context, plan.name)).truncation().release(read)
 
 
 async def _unread(namespace: Namespace, name: str) -> DLSN | None:

@@ -111,5 +111,5 @@ class _Fallback:
             reads = self._options.reads
             opening = namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout)
             with opening as connected, suppress(StreamNotFoundError):
-                self._indexes[stream] = connected.run(connected.client.offloads(stream).load())
+                self._indexes[stream] = connected.run(connected.client.context.offloads(stream).load())
         return self._indexes.get(stream, {}).get(number)

@@ -13,6 +13,7 @@ from itertools import pairwise
 from types import TracebackType
 from typing import Self
 
+from ...client.deprecated import HidesInternals
 from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
 from ...metadata.tree import RecordTree
@@ -97,7 +98,7 @@ class Staging:
         await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
 
 
-class StagedSegment:
+class StagedSegment(HidesInternals, internal="append_bodies"):
     """Writes records to a ledger that can later be added to a stream as a segment. Calls must not overlap.
 
     Leaving the `async with` block without calling `finish` deletes the ledger. After a failure, use a new instance.

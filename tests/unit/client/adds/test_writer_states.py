@@ -159,7 +159,7 @@ async def test_waiters_are_woken_even_if_the_last_step_fails(monkeypatch: pytest
         def fails(_: object) -> None:
             raise RuntimeError("a bug")
 
-        monkeypatch.setattr(writer, "adopt_metadata", fails)
+        monkeypatch.setattr(writer, "_adopt_metadata", fails)
         with pytest.raises(RuntimeError, match="a bug"):
             await writer.close()
         await asyncio.wait_for(writer.wait_closed(), 10)

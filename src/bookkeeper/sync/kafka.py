@@ -1,0 +1,50 @@
+"""The blocking wrappers of a namespace's Kafka topics, consumer groups, ACLs and users."""
+
+from .. import AclAdmin as AsyncAclAdmin
+from .. import GroupAdmin as AsyncGroupAdmin
+from .. import TopicAdmin as AsyncTopicAdmin
+from .. import UserAdmin as AsyncUserAdmin
+from .operations import Operations, blocking
+
+
+class TopicAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.TopicAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncTopicAdmin.list)
+    get = blocking(AsyncTopicAdmin.get)
+    info = blocking(AsyncTopicAdmin.info)
+    brokers = blocking(AsyncTopicAdmin.brokers)
+    create = blocking(AsyncTopicAdmin.create)
+    alter = blocking(AsyncTopicAdmin.alter)
+    awaiting_compaction = blocking(AsyncTopicAdmin.awaiting_compaction)
+    enable_compaction = blocking(AsyncTopicAdmin.enable_compaction)
+    identify = blocking(AsyncTopicAdmin.identify)
+    delete = blocking(AsyncTopicAdmin.delete)
+
+
+class GroupAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.GroupAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncGroupAdmin.list)
+    info = blocking(AsyncGroupAdmin.info)
+    reset = blocking(AsyncGroupAdmin.reset)
+    delete = blocking(AsyncGroupAdmin.delete)
+
+
+class AclAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.AclAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncAclAdmin.list)
+    add = blocking(AsyncAclAdmin.add)
+    remove = blocking(AsyncAclAdmin.remove)
+    inert = blocking(AsyncAclAdmin.inert)
+    unenforced_at = blocking(AsyncAclAdmin.unenforced_at)
+
+
+class UserAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.UserAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncUserAdmin.list)
+    set_password = blocking(AsyncUserAdmin.set_password)
+    delete = blocking(AsyncUserAdmin.delete)
+    ignored_at = blocking(AsyncUserAdmin.ignored_at)
