@@ -23,9 +23,8 @@ plugins:
             docstring_style: null # docstrings are Markdown
             filters:
               - "!^_"
-              # Methods for the package's own use, which keep their released names.
-              - "!^(adopt_metadata|change_ensemble|client_closed|copies_missed|give_up|rest)$"
-              - "!^(confirm_many|send_many|refuse_promises)$"
+              # Members for the project's own use, which keep their released names.
+              - "!^(append_bodies|context|core|refuse_promises)$"
             heading_level: 2
             inherited_members: true
             members_order: source
@@ -87,6 +86,7 @@ nav:
           - The client: api/client.md
           - Ledgers: api/ledgers.md
           - Streams: api/streams.md
+          - Administration: api/admin.md
           - Blocking API: api/sync.md
           - Topics and brokers: api/topics.md
           - Testing: api/testing.md

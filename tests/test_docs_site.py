@@ -25,9 +25,6 @@ from .support.references import ROOT
 
 HANDLES = (bookkeeper.BookKeeper, bookkeeper.LedgerWriter, bookkeeper.LedgerAdvWriter, bookkeeper.LedgerReader)
 
-INTERNAL = {"adopt_metadata", "change_ensemble", "give_up", "send_many", "confirm_many", "context"}
-"""Public for other parts of the package only."""
-
 
 def navigation() -> list[str]:
     text = (ROOT / "mkdocs.yml").read_text()
@@ -39,7 +36,7 @@ def calls() -> Iterator[tuple[str, Any]]:
     yield "connect", bookkeeper.connect
     for handle in HANDLES:
         for name, member in inspect.getmembers(handle, inspect.isfunction):
-            if not name.startswith("_") and name not in INTERNAL:
+            if not name.startswith("_"):
                 yield f"{handle.__name__}.{name}", member
 
 

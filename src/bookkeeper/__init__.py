@@ -25,6 +25,7 @@ from .errors import (
     ClientClosedError as ClientClosedError,
     ClientError as ClientError,
     ConfigurationError as ConfigurationError,
+    CorruptMetadata as CorruptMetadata,
     DataUnknownError as DataUnknownError,
     DigestMismatchError as DigestMismatchError,
     DigestNotInitializedError as DigestNotInitializedError,
@@ -56,6 +57,7 @@ from .errors import (
     NoSuchLedgerOnMetadataError as NoSuchLedgerOnMetadataError,
     NotEnoughBookiesError as NotEnoughBookiesError,
     NotFoundError as NotFoundError,
+    NotInitialized as NotInitialized,
     NotOwnerError as NotOwnerError,
     OperationInterruptedError as OperationInterruptedError,
     ProtocolError as ProtocolError,
@@ -67,7 +69,9 @@ from .errors import (
     RequestTimeoutError as RequestTimeoutError,
     SecurityError as SecurityError,
     ServiceUnavailable as ServiceUnavailable,
+    SessionLost as SessionLost,
     StalePlanError as StalePlanError,
+    StoreTimeout as StoreTimeout,
     StreamConflictError as StreamConflictError,
     StreamError as StreamError,
     StreamExistsError as StreamExistsError,
@@ -89,6 +93,13 @@ from .errors import (
 
 if TYPE_CHECKING:
     from .administration.admin import Admin as Admin, connect_admin as connect_admin
+    from .administration.backup.files import BackupInfo as BackupInfo, verify_backup as verify_backup
+    from .administration.backup.operations import (
+        RestorePlan as RestorePlan,
+        RestoreResult as RestoreResult,
+        ResumeGcPlan as ResumeGcPlan,
+    )
+    from .administration.diagnosis.operations import Diagnosis as Diagnosis
     from .administration.progress import Progress as Progress
     from .client.client import BookKeeper as BookKeeper, BookieInfo as BookieInfo, connect as connect
     from .client.entry import LastConfirmedAndEntry as LastConfirmedAndEntry, LedgerEntry as LedgerEntry
@@ -97,6 +108,8 @@ if TYPE_CHECKING:
     from .client.reader import LedgerReader as LedgerReader
     from .client.writer import LedgerAdvWriter as LedgerAdvWriter, LedgerWriter as LedgerWriter
     from .config import ClientConfiguration as ClientConfiguration, ServerConfiguration as ServerConfiguration
+    from .doctor.findings import Finding as Finding, Severity as Severity
+    from .metadata.formats.backup import BackupError as BackupError
     from .metadata.ledger_metadata import LedgerMetadata as LedgerMetadata
     from .spark.errors import ExportError as ExportError, JobError as JobError, OptionError as OptionError
     from .streams.archive import ArchiveError as ArchiveError
@@ -179,6 +192,9 @@ _compiled.activate()
 
 _LAZY = {
     "administration.admin": "Admin connect_admin",
+    "administration.backup.files": "BackupInfo verify_backup",
+    "administration.backup.operations": "RestorePlan RestoreResult ResumeGcPlan",
+    "administration.diagnosis.operations": "Diagnosis",
     "administration.progress": "Progress",
     "client.client": "BookKeeper BookieInfo connect",
     "client.entry": "LastConfirmedAndEntry LedgerEntry",
@@ -187,6 +203,8 @@ _LAZY = {
     "client.reader": "LedgerReader",
     "client.writer": "LedgerAdvWriter LedgerWriter",
     "config": "ClientConfiguration ServerConfiguration",
+    "doctor.findings": "Finding Severity",
+    "metadata.formats.backup": "BackupError",
     "metadata.ledger_metadata": "LedgerMetadata",
     "spark.errors": "ExportError JobError OptionError",
     "streams.archive": "ArchiveError",

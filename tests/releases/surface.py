@@ -22,6 +22,7 @@ MODULES = (
     "bookkeeper.errors",
     "bookkeeper.spark",
     "bookkeeper.broker",
+    "bookkeeper.streams",
     "bookkeeper.streams.topics",
     "bookkeeper.testing",
     "pyspark_bookkeeper",

@@ -1,9 +1,24 @@
-"""Everything that a release offered is still there. Additions pass; removals and new required arguments fail."""
+"""Everything that a release offered is still there, and every name added since was added on purpose."""
+
+import ast
+import inspect
+from pathlib import Path
 
 import pytest
 
+import bookkeeper
+import bookkeeper.streams
+
 from .record import RELEASES
 from .surface import PARTS, parameters
+
+
+ADDITIONS = Path(__file__).with_name("additions.txt")
+
+
+def released_facts(release, part):
+    lines = (release / "surface.txt").read_text().splitlines()
+    return {line.partition(" ")[2] for line in lines if line.startswith(f"{part} ")}
 
 
 def breaks(released, current):
@@ -19,11 +34,42 @@ def test_released_surface_is_kept(part):
     current = set(PARTS[part]())
     found = []
     for release in RELEASES:
-        lines = (release / "surface.txt").read_text().splitlines()
-        released = {line.partition(" ")[2] for line in lines if line.startswith(f"{part} ")}
-        found += [f"{release.name}: {fact}" for fact in breaks(released, current)]
+        found += [f"{release.name}: {fact}" for fact in breaks(released_facts(release, part), current)]
     assert current
     assert not found, "keep these working, as deprecated aliases if need be:\n" + "\n".join(found)
+
+
+def new_names():
+    """Return the public names that no release has. The blocking API is left out: it must equal the asyncio one."""
+    released = {fact for release in RELEASES for fact in released_facts(release, "api")}
+    names = {fact.split()[0] for fact in PARTS["api"]()} - {fact.split()[0] for fact in released}
+    aliases = ("bookkeeper.sync.", *(f"bookkeeper.streams.{name}." for name in bookkeeper.streams.__all__))
+    return {name for name in names if not name.startswith(aliases)}
+
+
+def test_every_new_public_name_is_listed():
+    pytest.importorskip("pyspark")
+    rows = [line.split(":") for line in ADDITIONS.read_text().splitlines() if line and not line.startswith("#")]
+    listed = {f"{owner}.{name}" for owner, names in rows for name in names.split()}
+    new = new_names()
+    assert not new - listed, f"a public name is kept forever: make these private, or list them in {ADDITIONS.name}"
+    assert not listed - new, f"remove these from {ADDITIONS.name}: they are released, or gone"
+
+
+def test_type_checkers_see_the_names_that_are_loaded():
+    imports = (node for node in ast.walk(ast.parse(inspect.getsource(bookkeeper))) if isinstance(node, ast.ImportFrom))
+    exported = {each.name: node.module for node in imports for each in node.names if each.asname == each.name}
+    assert exported == bookkeeper._HOMES
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("LedgerWriter", "give_up"), ("LedgerReader", "adopt_metadata"), ("Namespace", "offloads")]
+)
+def test_released_internals_are_hidden_but_work_with_a_warning(kind, name):
+    handle = object.__new__(type("Subclass", (getattr(bookkeeper, kind),), {f"_{name}": lambda _, value: value}))
+    assert name not in {*dir(handle), *dir(getattr(bookkeeper, kind))}
+    with pytest.deprecated_call(match=name):
+        assert getattr(handle, name)(7) == 7
 
 
 @pytest.mark.parametrize(

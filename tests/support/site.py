@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import bookkeeper
 import bookkeeper.streams.topics
+import bookkeeper.sync
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -33,6 +34,17 @@ class Topic(NamedTuple):
     title: str
     intro: str
     names: tuple[str, ...]
+
+
+def is_error(name: str) -> bool:
+    return isinstance(value := getattr(bookkeeper, name), type) and issubclass(value, BaseException)
+
+
+def defined_in(*packages: str) -> tuple[str, ...]:
+    """The public names, other than errors, that these packages define. Those that have operations come first."""
+    names = [name for name, home in bookkeeper._HOMES.items() if home.startswith(packages) and not is_error(name)]
+    names.sort(key=lambda name: (name != "connect_admin", name not in bookkeeper.sync.__all__, name))
+    return tuple(f"bookkeeper.{name}" for name in names)
 
 
 API = {
@@ -95,30 +107,22 @@ API = {
             "bookkeeper.Collected",
         ),
     ),
+    "api/admin.md": Topic(
+        "Administration",
+        "For asyncio. See [Administration](../docs/administration.md) for usage.",
+        defined_in("administration", "autorecovery", "doctor"),
+    ),
     "api/sync.md": Topic(
         "Blocking API",
         "The names, arguments and errors of the asyncio API, as blocking calls. [The client](client.md), "
         "[ledgers](ledgers.md) and [streams](streams.md) say more about each.",
-        (
-            "bookkeeper.sync",
-            "bookkeeper.sync.connect",
-            "bookkeeper.sync.BookKeeper",
-            "bookkeeper.sync.LedgerWriter",
-            "bookkeeper.sync.LedgerAdvWriter",
-            "bookkeeper.sync.LedgerReader",
-            "bookkeeper.sync.open_namespace",
-            "bookkeeper.sync.Namespace",
-            "bookkeeper.sync.StreamWriter",
-            "bookkeeper.sync.StreamReader",
-            "bookkeeper.sync.Subscriptions",
-            "bookkeeper.sync.Staging",
-            "bookkeeper.sync.StagedSegment",
-        ),
+        ("bookkeeper.sync", *(f"bookkeeper.sync.{name}" for name in bookkeeper.sync.__all__)),
     ),
     "api/topics.md": Topic(
         "Topics and brokers",
         "For asyncio. [The broker's guide](../docs/broker.md#manage-topics-and-groups) has an example.",
         (
+            *defined_in("streams.topics"),
             *(f"bookkeeper.streams.topics.{name}" for name in bookkeeper.streams.topics.__all__),
             "bookkeeper.broker.Broker",
         ),
@@ -177,7 +181,7 @@ SHOWN = {
 
 def error_names() -> list[str]:
     """The public errors, bases before what is derived from them."""
-    names = [name for name in bookkeeper.__all__ if name.endswith("Error")]
+    names = [name for name in bookkeeper.__all__ if is_error(name)]
     return sorted(names, key=lambda name: [base.__name__ for base in reversed(getattr(bookkeeper, name).__mro__)])
 
 

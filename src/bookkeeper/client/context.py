@@ -9,7 +9,7 @@ from typing import Protocol
 from weakref import WeakSet
 
 from ..config import ClientConfiguration
-from ..metadata.api import BookieDirectory, LedgerIdAllocator, LedgerStore
+from ..metadata.api import BookieDirectory, LedgerIdAllocator, LedgerStore, MetadataDriver
 from ..metadata.tree import RecordTree
 from ..protocol.messages import Request, Response
 from ..runtime.api import Runtime
@@ -177,6 +177,8 @@ class Placement(Protocol):
 class Store(Protocol):
     """The parts of a metadata driver that a client uses; see `store.ClientStore`."""
 
+    @property
+    def unwrapped(self) -> MetadataDriver: ...
     @property
     def ledgers(self) -> LedgerStore: ...
     @property

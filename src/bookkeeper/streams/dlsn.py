@@ -25,7 +25,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple, Self
 
-from .errors import SegmentFormatError
+from .errors import InvalidPositionError
 
 _LAYOUT = Struct(">bqqq")
 _SIZES = {0: 200, 1: _LAYOUT.size}
@@ -85,9 +85,9 @@ class DLSN(NamedTuple):
         size = _SIZES.get(data[0]) if data else None
         if size is None or len(data) != size:
             head = f"version {data[0]}" if data else "no version"
-            raise SegmentFormatError(f"{len(data)} bytes with {head} are not a stream position")
+            raise InvalidPositionError(f"{len(data)} bytes with {head} are not a stream position")
         if any(data[_LAYOUT.size :]):
-            raise SegmentFormatError("a position of version 0 must end with zeros")
+            raise InvalidPositionError("a position of version 0 must end with zeros")
         _, segment, entry, slot = _LAYOUT.unpack_from(data)
         return cls(segment, entry, slot)
 
@@ -110,7 +110,7 @@ class DLSN(NamedTuple):
         try:
             data = base64.b64decode(text.translate(_URL_SAFE), validate=True)
         except (binascii.Error, ValueError) as error:
-            raise SegmentFormatError(
+            raise InvalidPositionError(
                 f"{text!r} is not a stream position: expected SEGMENT/ENTRY/SLOT or the text of str(position)"
             ) from error
         return cls.decode(data)

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from ..errors import InvalidArgumentError, StreamError, StreamStateError
+from ..errors import (
+    InvalidArgumentError,
+    MetadataUnavailableError,
+    NotEnoughBookiesError,
+    StreamError,
+    StreamStateError,
+    ZKError,
+)
 
 
 class UnsupportedVersionError(StreamError):
@@ -15,6 +22,10 @@ class SegmentFormatError(StreamError):
     """Segment metadata or the text of a position is malformed."""
 
     code = 506
+
+
+class InvalidPositionError(SegmentFormatError, InvalidArgumentError):
+    """A text or byte string is not a stream position."""
 
 
 class CorruptEntryError(StreamError):
@@ -106,6 +117,20 @@ class TransmitError(StreamError):
     def __init__(self, message: str, rc: int) -> None:
         super().__init__(message)
         self.rc = rc
+
+
+class TransmitBookiesError(TransmitError, NotEnoughBookiesError):
+    """An entry could not be stored, because too few bookies are writable."""
+
+
+class TransmitMetadataError(TransmitError, MetadataUnavailableError):
+    """An entry could not be stored, because replacing a bookie needs the metadata store, which is unreachable."""
+
+
+def transmit_error(message: str, rc: int) -> TransmitError:
+    """Return a `TransmitError` that is also in the family of the ledger's error."""
+    kinds = {NotEnoughBookiesError.code: TransmitBookiesError, ZKError.code: TransmitMetadataError}
+    return kinds.get(rc, TransmitError)(message, rc)
 
 
 class SegmentLimitError(StreamError):

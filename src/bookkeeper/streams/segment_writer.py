@@ -13,7 +13,7 @@ from functools import partial
 
 from ..client.writer import LedgerWriter
 from ..errors import BKError, ClientClosedError, LedgerFencedError, NotOwnerError, StreamError
-from .errors import TransmitError
+from .errors import transmit_error
 from .formats.segment import SegmentMetadata
 from .packing import Entry, EntryPacker
 from .policy import WritePolicy
@@ -106,4 +106,4 @@ def _stream_error(error: BaseException) -> StreamError:
             "which gets the lock if there is no other"
         )
     code = error.code if isinstance(error, BKError) else BKError.code
-    return TransmitError(f"an entry of the stream could not be stored: {error}", code)
+    return transmit_error(f"an entry of the stream could not be stored: {error}", code)

@@ -328,7 +328,8 @@ class StreamWriter(HidesInternals, internal="core"):
     async def roll(self) -> None:
         """Complete the current segment and start a new one. Does nothing if the current segment is empty.
 
-        Raises the same errors as `flush`. After `NotEnoughBookiesError` or `SegmentLimitError` the segment stays open.
+        Raises the same errors as `flush`. If no new segment can be created (`NotEnoughBookiesError` or
+        `SegmentLimitError`), the current one stays open.
         """
         await self._execute(Action.ROLL)
 

@@ -19,6 +19,7 @@ Names, arguments and errors match the asyncio API. Futures are `concurrent.futur
 - Switching threads costs more than an append, so appends are batched and iterators read ahead, within bounds.
 """
 
+from .admin import Admin, connect_admin
 from .client import BookKeeper, connect
 from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
 from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
@@ -26,6 +27,7 @@ from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWrit
 
 __all__ = [
     "AclAdmin",
+    "Admin",
     "BookKeeper",
     "GroupAdmin",
     "LedgerAdvWriter",
@@ -40,5 +42,6 @@ __all__ = [
     "TopicAdmin",
     "UserAdmin",
     "connect",
+    "connect_admin",
     "open_namespace",
 ]

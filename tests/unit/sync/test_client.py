@@ -378,7 +378,7 @@ def test_a_close_that_takes_too_long_is_finished_by_another(
 ) -> None:
     bk = bookkeeper.sync.connect(cluster.uri)
     before = threading.active_count()
-    driver = bk._client._driver._driver
+    driver = bk._client._driver.unwrapped
     end = driver.close
     gate = threading.Event()
 

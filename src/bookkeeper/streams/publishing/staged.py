@@ -19,7 +19,14 @@ from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuch
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
 from ..arguments import checked_batch
-from ..errors import CorruptEntryError, StagingLostError, StreamClosedError, TransmitError, TxidOrderError
+from ..errors import (
+    CorruptEntryError,
+    StagingLostError,
+    StreamClosedError,
+    TransmitError,
+    TxidOrderError,
+    transmit_error,
+)
 from ..formats.entry import decode_entry
 from ..formats.records import END_TXID
 from ..ledgers import StreamLedgers, marked_with
@@ -223,7 +230,7 @@ class StagedSegment(HidesInternals, internal="append_bodies"):
             raise StreamClosedError("the draft is already finished or abandoned")
 
     def _failed(self, error: BKError) -> TransmitError:
-        return TransmitError(f"an entry of the draft could not be stored: {error}", error.code)
+        return transmit_error(f"an entry of the draft could not be stored: {error}", error.code)
 
     async def __aenter__(self) -> Self:
         return self
