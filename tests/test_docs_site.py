@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import bookkeeper
+import bookkeeper.administration
 import bookkeeper.spark
 import bookkeeper.streams.topics
 import bookkeeper.sync
@@ -55,6 +56,10 @@ def test_the_reference_has_every_public_name() -> None:
     wanted |= {f"bookkeeper.sync.{name}" for name in bookkeeper.sync.__all__}
     wanted |= {f"bookkeeper.spark.{name}" for name in bookkeeper.spark.__all__}
     wanted |= {f"bookkeeper.streams.topics.{name}" for name in bookkeeper.streams.topics.__all__}
+    wanted |= {
+        f"bookkeeper.administration.{name}" for name in {*bookkeeper.administration.__all__} - {*bookkeeper.__all__}
+    }
+    wanted |= {f"{group.__module__}.{group.__name__}" for group in site.ADMIN_GROUPS}
     assert shown - {"bookkeeper.sync", "bookkeeper.testing.EmbeddedCluster", "bookkeeper.broker.Broker"} == wanted
 
 

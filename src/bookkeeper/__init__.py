@@ -93,13 +93,7 @@ from .errors import (
 
 if TYPE_CHECKING:
     from .administration.admin import Admin as Admin, connect_admin as connect_admin
-    from .administration.backup.files import BackupInfo as BackupInfo, verify_backup as verify_backup
-    from .administration.backup.operations import (
-        RestorePlan as RestorePlan,
-        RestoreResult as RestoreResult,
-        ResumeGcPlan as ResumeGcPlan,
-    )
-    from .administration.diagnosis.operations import Diagnosis as Diagnosis
+    from .administration.backup.files import verify_backup as verify_backup
     from .administration.progress import Progress as Progress
     from .client.client import BookKeeper as BookKeeper, BookieInfo as BookieInfo, connect as connect
     from .client.entry import LastConfirmedAndEntry as LastConfirmedAndEntry, LedgerEntry as LedgerEntry
@@ -108,7 +102,6 @@ if TYPE_CHECKING:
     from .client.reader import LedgerReader as LedgerReader
     from .client.writer import LedgerAdvWriter as LedgerAdvWriter, LedgerWriter as LedgerWriter
     from .config import ClientConfiguration as ClientConfiguration, ServerConfiguration as ServerConfiguration
-    from .doctor.findings import Finding as Finding, Severity as Severity
     from .metadata.formats.backup import BackupError as BackupError
     from .metadata.ledger_metadata import LedgerMetadata as LedgerMetadata
     from .spark.errors import ExportError as ExportError, JobError as JobError, OptionError as OptionError
@@ -192,9 +185,7 @@ _compiled.activate()
 
 _LAZY = {
     "administration.admin": "Admin connect_admin",
-    "administration.backup.files": "BackupInfo verify_backup",
-    "administration.backup.operations": "RestorePlan RestoreResult ResumeGcPlan",
-    "administration.diagnosis.operations": "Diagnosis",
+    "administration.backup.files": "verify_backup",
     "administration.progress": "Progress",
     "client.client": "BookKeeper BookieInfo connect",
     "client.entry": "LastConfirmedAndEntry LedgerEntry",
@@ -203,7 +194,6 @@ _LAZY = {
     "client.reader": "LedgerReader",
     "client.writer": "LedgerAdvWriter LedgerWriter",
     "config": "ClientConfiguration ServerConfiguration",
-    "doctor.findings": "Finding Severity",
     "metadata.formats.backup": "BackupError",
     "metadata.ledger_metadata": "LedgerMetadata",
     "spark.errors": "ExportError JobError OptionError",

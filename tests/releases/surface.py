@@ -21,6 +21,7 @@ MODULES = (
     "bookkeeper.sync",
     "bookkeeper.errors",
     "bookkeeper.spark",
+    "bookkeeper.administration",
     "bookkeeper.broker",
     "bookkeeper.streams",
     "bookkeeper.streams.topics",
@@ -29,6 +30,13 @@ MODULES = (
 )
 
 DOCUMENTED = {
+    "bookkeeper.administration.bookies": "Bookies",
+    "bookkeeper.administration.repair": "Repairs",
+    "bookkeeper.administration.rebalancing": "Rebalancing",
+    "bookkeeper.administration.losses": "Losses",
+    "bookkeeper.administration.ledgers": "Ledgers",
+    "bookkeeper.administration.cluster": "Cluster",
+    "bookkeeper.administration.low_level": "LowLevel",
     "bookkeeper.client.placement.policy": "EnsemblePlacementPolicy",
     "bookkeeper.client.placement.resolver": "DNSToSwitchMapping",
     "bookkeeper.security.providers": "BookieAuthProvider ClientAuthProvider Peer",

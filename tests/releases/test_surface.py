@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
+import bookkeeper.administration
 import bookkeeper.streams
 
 from .record import RELEASES
 from .surface import PARTS, parameters
-
 
 ADDITIONS = Path(__file__).with_name("additions.txt")
 
@@ -43,8 +43,10 @@ def new_names():
     """Return the public names that no release has. The blocking API is left out: it must equal the asyncio one."""
     released = {fact for release in RELEASES for fact in released_facts(release, "api")}
     names = {fact.split()[0] for fact in PARTS["api"]()} - {fact.split()[0] for fact in released}
-    aliases = ("bookkeeper.sync.", *(f"bookkeeper.streams.{name}." for name in bookkeeper.streams.__all__))
-    return {name for name in names if not name.startswith(aliases)}
+    aliases = ["bookkeeper.sync."]
+    for module in (bookkeeper.administration, bookkeeper.streams):
+        aliases += [f"{module.__name__}.{name}." for name in module.__all__ if name in bookkeeper.__all__]
+    return {name for name in names if not name.startswith(tuple(aliases))}
 
 
 def test_every_new_public_name_is_listed():

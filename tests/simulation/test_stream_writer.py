@@ -97,7 +97,7 @@ def test_too_few_members_postpone_the_roll():
             assert [(await writer.append(b"x")).segment for _ in range(4)] == [1] * 4
             with pytest.raises(NotEnoughBookiesError):
                 await writer.roll()
-            await own.client._driver._driver.cookies.create(s.cluster.bookie_id("b1"), b"")
+            await own.client._driver.unwrapped.cookies.create(s.cluster.bookie_id("b1"), b"")
             await asyncio.sleep(30)
             assert (await writer.append(b"y")).segment == 2
 

@@ -13,10 +13,13 @@ import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
+from unittest.mock import MagicMock
 
 import bookkeeper
 import bookkeeper.streams.topics
 import bookkeeper.sync
+from bookkeeper import administration
+from bookkeeper.administration.admin import admin_for
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -26,6 +29,9 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parent.parent.parent
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")
 LINK = re.compile(r"\[((?:[^\[\]]|\[[^\]]*\])+)\]\(([^)\s#]+)(?:#[^)\s]*)?\)")
+
+ADMIN_GROUPS = [type(group) for name, group in vars(admin_for(MagicMock())).items() if not name.startswith("_")]
+"""The classes of the operations that applications reach through attributes of `Admin`."""
 
 
 class Topic(NamedTuple):
@@ -110,7 +116,11 @@ API = {
     "api/admin.md": Topic(
         "Administration",
         "For asyncio. See [Administration](../docs/administration.md) for usage.",
-        defined_in("administration", "autorecovery", "doctor"),
+        (
+            *defined_in("administration"),
+            *(f"{group.__module__}.{group.__name__}" for group in ADMIN_GROUPS),
+            *(f"bookkeeper.administration.{name}" for name in administration.__all__ if name not in bookkeeper.__all__),
+        ),
     ),
     "api/sync.md": Topic(
         "Blocking API",
@@ -182,7 +192,7 @@ SHOWN = {
 def error_names() -> list[str]:
     """The public errors, bases before what is derived from them."""
     names = [name for name in bookkeeper.__all__ if is_error(name)]
-    return sorted(names, key=lambda name: [base.__name__ for base in reversed(getattr(bookkeeper, name).__mro__)])
+    return sorted(names, key=lambda name: (len(getattr(bookkeeper, name).__mro__), name))
 
 
 def api_page(path: str) -> str:

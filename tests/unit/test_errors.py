@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
+import bookkeeper.administration
 import bookkeeper.spark
 from bookkeeper import (
     Admin,
@@ -25,6 +26,7 @@ from bookkeeper import (
 from bookkeeper.streams.errors import transmit_error
 from tests.support.fake_bookie import FakeCluster
 from tests.support.references import ROOT
+from tests.support.site import ADMIN_GROUPS
 from tests.unit.client.conftest import cluster
 from tests.unit.client.test_api import SlowStore
 
@@ -43,12 +45,12 @@ def defined_errors():
 def documentation():
     """Yield the manual's pages, and the docstrings of the public functions, classes and methods."""
     yield from ((path.name, path.read_text()) for path in (ROOT / "docs").glob("*.md"))
-    for module in (bookkeeper, bookkeeper.spark):
-        for name in module.__all__:
-            yield name, inspect.getdoc(value := getattr(module, name)) or ""
-            if inspect.isclass(value) and not issubclass(value, BaseException):
-                members = ((key, member) for key, member in inspect.getmembers(value) if not key.startswith("_"))
-                yield from ((f"{name}.{key}", inspect.getdoc(member) or "") for key, member in members)
+    modules = bookkeeper, bookkeeper.administration, bookkeeper.spark
+    for value in (*(getattr(module, name) for module in modules for name in module.__all__), *ADMIN_GROUPS):
+        yield str(value), inspect.getdoc(value) or ""
+        if inspect.isclass(value) and not issubclass(value, BaseException):
+            members = (member for key, member in inspect.getmembers(value) if not key.startswith("_"))
+            yield from ((str(member), inspect.getdoc(member) or "") for member in members)
 
 
 def test_every_documented_error_is_exported():
@@ -71,7 +73,7 @@ async def test_an_unreachable_store_raises_one_family(cluster: FakeCluster):
             (namespace.exists("a"), ServiceUnavailable),
             (namespace.open_writer("a"), ServiceUnavailable),
             (namespace.topics.list(), ServiceUnavailable),
-            (admin.plan_resume_gc(), BookKeeperError),
+            (admin.repair.pause(), BookKeeperError),
         ]:
             with pytest.raises(MetadataUnavailableError, match="metadataTimeoutSec") as raised:
                 await call
@@ -93,6 +95,7 @@ async def test_missing_existing_and_invalid_things_raise_one_family_each(cluster
                 ns.topics.info("b"),
                 ns.groups.info("b"),
                 open_namespace("/other", client=client),
+                Admin(client).ledgers.metadata(99),
             ],
             AlreadyExistsError: [client.create_ledger_adv(ledger_id=ledger.id), ns.create("a"), ns.topics.create("a")],
             InvalidArgumentError: [
@@ -101,6 +104,7 @@ async def test_missing_existing_and_invalid_things_raise_one_family_each(cluster
                 ns.topics.create("b", 0),
                 ns.count("a", "no position"),
                 open_namespace("/other"),
+                Admin(client).ledgers.metadata("5"),
             ],
         }.items():
             for call in calls:

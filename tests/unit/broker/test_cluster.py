@@ -144,7 +144,7 @@ async def test_an_address_keeps_its_node_id_and_a_new_one_gets_another(k):
 
 async def move_id_counter(k):
     """As a bookie does that starts late after a restore."""
-    await k.ns.client._driver._driver.restores.skip_ids(0)
+    await k.ns.client._driver.unwrapped.restores.skip_ids(0)
 
 
 @simulated(brokers=2)

@@ -373,7 +373,7 @@ async def test_cancelled_create_does_not_delete_another_clients_ledger(cluster: 
 async def test_a_close_that_is_given_up_ends_all_the_same(cluster: FakeCluster) -> None:
     client = await cluster.connect()
     store = SlowStore(cluster)
-    driver = client._driver._driver
+    driver = client._driver.unwrapped
     ended = asyncio.Event()
     end = driver.close
 
@@ -400,7 +400,7 @@ async def test_a_close_that_is_given_up_ends_all_the_same(cluster: FakeCluster) 
 
 async def test_every_part_of_a_client_ends_when_one_fails_to(cluster: FakeCluster) -> None:
     client = await bookkeeper.connect("memory://fake", runtime=cluster.runtime)
-    end, end_tasks = client._driver._driver.close, client._tasks.close
+    end, end_tasks = client._driver.unwrapped.close, client._tasks.close
     ended: list[str] = []
 
     async def broken_end() -> None:
@@ -411,7 +411,7 @@ async def test_every_part_of_a_client_ends_when_one_fails_to(cluster: FakeCluste
         await end()
 
     cast(Any, client._tasks).close = broken_end
-    cast(Any, client._driver._driver).close = seen_end
+    cast(Any, client._driver.unwrapped).close = seen_end
     with pytest.raises(OSError, match="broken"):
         await client.close()
     assert ended == ["driver"]
@@ -474,7 +474,7 @@ async def test_connecting_has_a_timeout(cluster: FakeCluster, monkeypatch: pytes
     config = bookkeeper.ClientConfiguration.from_mapping({"metadataTimeoutSec": 0.05})
     client = bookkeeper.connect("memory://fake", config=config, runtime=cluster.runtime)
     never = asyncio.Event()
-    monkeypatch.setattr(client._driver._driver, "open", never.wait)
+    monkeypatch.setattr(client._driver.unwrapped, "open", never.wait)
     with pytest.raises(MetadataTimeoutError, match=r"memory://fake did not answer within 0\.05 s, connecting"):
         await client
     assert client.context.closed

@@ -7,6 +7,7 @@ import pytest
 
 import bookkeeper
 import bookkeeper.sync
+from tests.support.site import ADMIN_GROUPS
 
 NAMES = {name: getattr(bookkeeper.sync, name) for name in bookkeeper.sync.__all__}
 CLASSES = [name for name, value in NAMES.items() if inspect.isclass(value)]
@@ -34,9 +35,9 @@ def waits(function):
     return inspect.iscoroutinefunction(function) or returns.startswith(("Opening", "AsyncGenerator"))
 
 
-@pytest.mark.parametrize("name", CLASSES)
-def test_blocking_class_matches_the_asyncio_class(name):
-    blocking, original = NAMES[name], getattr(bookkeeper, name)
+@pytest.mark.parametrize("original", [*(getattr(bookkeeper, name) for name in CLASSES), *ADMIN_GROUPS])
+def test_blocking_class_matches_the_asyncio_class(original):
+    blocking = NAMES.get(original.__name__) or getattr(bookkeeper.sync.admin, original.__name__)
     assert attributes(blocking) == attributes(original)
     for key, method in public(original).items():
         if inspect.isfunction(method):
