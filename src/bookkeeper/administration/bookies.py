@@ -111,15 +111,20 @@ class Bookies(Operations):
 
     @operation
     async def endpoints(self, bookie: str) -> BookieServiceInfo:
-        """Return the addresses and properties that a running bookie publishes. Raises `NotFoundError`."""
+        """Return the addresses and properties that a running bookie publishes. Raises `BookieNotFoundError`."""
         check_type("a bookie id", bookie, str)
-        return await self._driver.discovery.info(BookieId(bookie))
+        try:
+            return await self._driver.discovery.info(BookieId(bookie))
+        except NoSuchBookie as error:
+            raise BookieNotFoundError(
+                f"{bookie} is not a running bookie of {self._context.uri}: see `bookkeeper bookies list`"
+            ) from error
 
     @operation
     async def address(self, bookie: str) -> BookieAddress:
         """Return the address at which clients reach a bookie, with its host name resolved."""
         at, network = None, self._context.runtime.network
-        with suppress(NoSuchBookie, CorruptMetadata):
+        with suppress(BookieNotFoundError, CorruptMetadata):
             at = (await self.endpoints(bookie)).bookie_rpc()
         if at is None:
             return BookieAddress(BookieId(bookie))
@@ -162,6 +167,7 @@ class Bookies(Operations):
         """
         name = bookie_id(bookie)
         names = None if groups is None else [check_group_name(each) for each in listed("the groups", groups)]
+        check_type("the rack", "" if rack is None else rack, str)
         location = None if rack is None else parse_location(rack)
         if ALL in (names or ()):
             raise ConfigurationError(f"{ALL!r} stands for all bookies, and cannot be the name of a group")
@@ -207,14 +213,7 @@ class Bookies(Operations):
         return SettingsResult(changes, errors)
 
     async def _api(self, bookies: Sequence[BookieId]) -> BookieApi:
-        context, services = self._context, {}
-        for bookie in bookies:
-            try:
-                services[bookie] = await self.endpoints(bookie)
-            except NoSuchBookie:
-                raise BookieNotFoundError(
-                    f"{bookie} is not a running bookie of {context.uri}: see `bookkeeper bookies list`"
-                ) from None
+        context, services = self._context, {bookie: await self.endpoints(bookie) for bookie in bookies}
         if not services:
             raise BookieNotFoundError(f"no bookie is running in the cluster at {context.uri}")
         return BookieApi(context.runtime, context.settings, services)

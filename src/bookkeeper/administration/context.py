@@ -123,10 +123,13 @@ class Operations:
 def operation(
     method: Callable[Concatenate[G, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[G, P], Coroutine[Any, Any, T]]:
-    """Make a public method fail, instead of waiting forever, while the metadata store is unreachable."""
+    """Make a public method check its callbacks, and fail instead of waiting forever for the metadata store."""
 
     @functools.wraps(method)
     async def guarded(self: G, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        for name, value in kwargs.items():
+            if (name == "progress" or name.startswith("on_")) and not callable(value):
+                wrong_type(name, "a function", value)
         async with self._context.store_timeout():
             return await method(self, *args, **kwargs)
 

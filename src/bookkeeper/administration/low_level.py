@@ -150,6 +150,8 @@ class LowLevel(Operations):
             check_range(name, 1 if value is None else value, 1)
         pace = RateLimit(self._context.runtime, updates_per_second)
         ids = bookie_id(old), bookie_id(new)
+        if old == new:
+            raise IncorrectParameterError(f"the bookie id is {old} before and after: there is nothing to update")
         renaming = Renaming(self._driver, *ids, pace=pace, at_once=concurrent_reads, dry_run=dry_run)
         return await renaming.run(
             limit,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ..autorecovery import manual
 from ..autorecovery.manual import LedgerOutcome
-from ..errors import AlreadyDisabled, AlreadyEnabled, NotInitialized
+from ..errors import AlreadyDisabled, AlreadyEnabled, IncorrectParameterError, NotInitialized
 from ..metadata.api import UnderreplicatedLedger
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
@@ -161,6 +161,8 @@ class Repairs(Operations):
         Raises `BookieNotFoundError` for a bookie that neither the cluster nor a ledger knows, unless `missing_ok`.
         """
         sources, context = bookie_ids(bookies), self._context
+        if not sources:
+            raise IncorrectParameterError("there is nothing to recover: name at least one bookie")
         if ledger_id is not None:
             check_range("the ledger id", ledger_id)
         if rate is not None:

@@ -8,7 +8,7 @@ import typer
 
 from ...admin.java_formats import cluster_info, size_text
 from ...administration import Admin, BookieAddress, BookieServiceInfo, BookieState
-from ...errors import MetadataError
+from ...errors import BookieNotFoundError
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, print_notice
 from ..session import Access, administer
@@ -93,8 +93,8 @@ def endpointinfo(
     async def work(admin: Admin) -> BookieServiceInfo:
         try:
             return await admin.bookies.endpoints(bookie)
-        except MetadataError as error:
-            fail(f"cannot look up bookie {bookie}: {error}")
+        except BookieNotFoundError as error:
+            fail(f"cannot look up bookie {bookie}: {error.__cause__}")
 
     info = administer(cluster, work)
     if as_json:
