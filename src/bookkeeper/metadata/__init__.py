@@ -1,4 +1,4 @@
-"""Ledger metadata, cookies and registration, and the stores that keep them."""
+"""Stores ledger metadata, cookies and bookie registrations in ZooKeeper, etcd, SQLite or memory."""
 
 from .drivers import open_driver
 from .ledger_metadata import LedgerMetadata

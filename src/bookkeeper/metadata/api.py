@@ -1,27 +1,23 @@
-"""The contract between the program and its metadata stores (spec metadata §12).
+"""The interface that every metadata store implements (spec metadata §12).
 
-The interface speaks of ledgers, bookies and cookies, not of keys and nodes, because the layouts of ZooKeeper and
-etcd are fixed by the Java system and differ in shape. Everything above this layer uses only this interface.
+It is defined in terms of ledgers, bookies and cookies instead of keys, because Java fixes different layouts for
+ZooKeeper and etcd. Higher layers use only this interface, which guarantees the following.
 
-Theory of operation
-
-- **Versions.** A successful create or write returns the version that a later read returns; every write changes
-  it; a write or remove with a version that is not current fails with `VersionConflict` and changes nothing.
+- **Versions.** A create or write returns the version that a later read returns, and every write changes it. A write or
+  removal with an outdated version raises `VersionConflict` and changes nothing.
 - **Read your writes.** After a call returns, later calls through the same driver see its effect.
 - **Freshness.** Negative results (no such ledger, cookie, mark or record; a watch that reports a deletion) and listings
   reflect every change completed before the call. A record that is found may be stale unless it is read with `fresh`.
 - **Identity.** A driver is pinned to the first instance id it sees. While the store holds another cluster or none,
-  calls raise `ClusterMismatch` and watches wait (`metadata.identity`). Only `admin.exists` and `admin.instance_id`
-  report whatever is there. A driver that initialises, formats or removes the cluster itself follows that change.
-- **Watches are level-triggered.** The iterator yields the current state first, then at least the latest state after any
-  change; intermediate states may be skipped; nothing is lost across reconnects. Errors inside are retried forever and
-  never raised; the iterator ends when the driver is closed.
-- **Ephemerals** (registrations, locks, votes) belong to the driver's one session. On LOST the driver reports once, then
-  opens a new session by itself; it does not re-create ephemerals: their owners do.
-- **Unknown outcomes.** Reads and compare-and-set are retried inside the driver on transport errors. Where an earlier
-  attempt of the same call may have been applied, a conflict is examined before it is reported (creation token, byte
-  equality).
-- All methods are coroutines on one loop; callbacks are plain functions called on that loop and must not block.
+  calls raise `ClusterMismatch` and watches wait (`metadata.identity`). Only `admin.exists` and `admin.instance_id` are
+  exempt. A driver that initialises, formats or removes the cluster itself follows that change.
+- **Watches are level-triggered.** They yield the current state, then at least the latest state after any change, also
+  across reconnects. They retry errors forever, and end when the driver is closed.
+- **Ephemerals** (registrations, locks, votes) belong to the driver's session. The driver reports its loss once and
+  opens a new session. The owners must recreate their ephemerals.
+- **Unknown outcomes.** The driver retries reads and compare-and-set on transport errors. If an earlier attempt may have
+  been applied, it checks whether a conflict is with that attempt (by creation token or equal bytes).
+- **Threads.** All calls and callbacks run on one event loop. Callbacks must not block.
 """
 
 from __future__ import annotations
@@ -52,24 +48,24 @@ class Versioned(Generic[T_co]):
 
 
 class Mode(Enum):
-    """How a bookie is registered."""
+    """The mode in which a bookie is registered: writable or read-only."""
 
     WRITABLE = "writable"
     READ_ONLY = "readonly"
 
 
 class SessionEvent(Enum):
-    """What happened to the driver's session."""
+    """A change in the state of the driver's session with the metadata store."""
 
     CONNECTED = 1
     SUSPENDED = 2
-    """Connection trouble; the session may survive."""
+    """The connection is interrupted, but the session may survive."""
     LOST = 3
     """Every ephemeral record of the session is gone."""
 
 
 class CheckKind(Enum):
-    """The auditor's periodic checks whose last time is kept in the store."""
+    """The auditor's periodic checks. The store records when each one last ran."""
 
     ALL_LEDGERS = "checkallledgersctime"
     PLACEMENT_POLICY = "placementpolicycheckctime"
@@ -78,7 +74,7 @@ class CheckKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One address a bookie serves."""
+    """A network address at which a bookie serves a protocol."""
 
     id: str
     host: str
@@ -90,19 +86,19 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class BookieServiceInfo:
-    """What a bookie publishes about itself."""
+    """The endpoints and properties that a bookie publishes in its registration."""
 
     endpoints: tuple[Endpoint, ...]
     properties: Mapping[str, str] = field(default_factory=dict)
 
     def bookie_rpc(self) -> Endpoint | None:
-        """The endpoint that clients connect to."""
+        """Return the endpoint that clients connect to, if there is one."""
         return next((e for e in self.endpoints if e.protocol == "bookie-rpc"), None)
 
 
 @dataclass(frozen=True, slots=True)
 class LedgerRange:
-    """Ledger ids of one bucket, ascending; `end` is the greatest id the bucket can hold ids up to, inclusive."""
+    """One page of a listing of ledger ids, in ascending order. `end` is its highest id."""
 
     ids: tuple[int, ...]
 
@@ -122,7 +118,7 @@ class UnderreplicatedLedger:
 
 @dataclass(frozen=True, slots=True)
 class LedgerLayout:
-    """Which factory lays out the ledgers of a cluster (spec metadata §4.3)."""
+    """The cluster's LAYOUT record, which names the ledger manager that maps ledger ids to keys (spec metadata §4.3)."""
 
     factory_class: str
     manager_version: int
@@ -130,7 +126,7 @@ class LedgerLayout:
 
 
 class LedgerStore(Protocol):
-    """Ledger metadata records."""
+    """Creates, reads, updates, removes and lists the metadata of ledgers."""
 
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
         """Store a new ledger's metadata. Raises `LedgerExists`."""
@@ -156,11 +152,11 @@ class LedgerStore(Protocol):
 
 class LedgerIdAllocator(Protocol):
     async def allocate(self) -> int:
-        """A ledger id, unique for the life of the store, never handed out again."""
+        """Allocate a ledger id that the store never issues again."""
 
 
 class BookieRegistry(Protocol):
-    """The bookie's side of registration."""
+    """Registers bookies in the store, so that clients can discover them."""
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
         """Register a bookie. Raises `AlreadyRegistered` if another session outlives the wait for its expiry."""
@@ -174,12 +170,12 @@ class BookieRegistry(Protocol):
 
 
 class BookieDirectory(Protocol):
-    """The client's side of registration."""
+    """Lists the registered bookies and looks up their addresses."""
 
     async def list(self, mode: Mode) -> Versioned[frozenset[BookieId]]: ...
 
     async def list_all(self) -> Versioned[frozenset[BookieId]]:
-        """Every bookie that has a cookie."""
+        """List every bookie that has a cookie, whether it is running or not."""
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
         """Return the bookie's service info. Raises `NoSuchBookie` if it is not registered."""
@@ -188,7 +184,7 @@ class BookieDirectory(Protocol):
 
 
 class CookieStore(Protocol):
-    """Bookie cookies, as bytes."""
+    """Stores each bookie's cookie, as opaque bytes."""
 
     async def create(self, bookie_id: BookieId, data: bytes) -> Version:
         """Store a bookie's first cookie. Raises `CookieExists`."""
@@ -204,7 +200,7 @@ class CookieStore(Protocol):
 
 
 class LedgerLock(Protocol):
-    """A held lock on an under-replicated ledger."""
+    """The exclusive lock under which one replication worker repairs a ledger."""
 
     ledger_id: int
     lost: asyncio.Event
@@ -217,13 +213,14 @@ class LedgerLock(Protocol):
         """
 
     async def mark_replicated(self) -> bool:
-        """Delete the mark if it is unchanged since locking, then release; True if it was deleted."""
+        """Delete the ledger's under-replication mark if it is unchanged since locking, then release the lock. Returns
+        whether the mark was deleted."""
 
     async def release(self) -> None: ...
 
 
 class UnderreplicationStore(Protocol):
-    """Marks and locks of under-replicated ledgers (spec metadata §9)."""
+    """Tracks which ledgers are marked as under-replicated, and locks them for repair (spec metadata §9)."""
 
     async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
         """Mark a ledger as under-replicated. The version always changes, so a running repair cannot clear the mark."""
@@ -235,14 +232,16 @@ class UnderreplicationStore(Protocol):
     ) -> AsyncGenerator[UnderreplicatedLedger, None]: ...
 
     async def poll(self) -> LedgerLock | None:
-        """Lock some marked, unlocked ledger; None if there is none."""
+        """Lock any under-replicated ledger that is not locked. Returns None if there is none."""
 
     async def get(self) -> LedgerLock:
-        """Wait for a marked, unlocked ledger, and lock it."""
+        """Wait for an under-replicated ledger that is not locked, and lock it."""
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> LedgerLock:
-        """Lock a ledger, marked or not. `with_mark`: `mark_replicated` deletes the mark that it has now; without, it
-        leaves the mark alone. Raises `LockHeld`."""
+        """Lock a ledger, whether or not it is marked as under-replicated. Raises `LockHeld`.
+
+        Only with `with_mark` can `mark_replicated` delete the ledger's current mark.
+        """
 
     async def is_locked(self, ledger_id: int) -> bool: ...
 
@@ -267,7 +266,7 @@ class UnderreplicationStore(Protocol):
     def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]: ...
 
     async def get_repair_order(self) -> bytes:
-        """The auditor's advisory list of urgent ledgers (`autorecovery.priority`); empty if there is none."""
+        """Return the auditor's advisory list of urgent ledgers (`autorecovery.priority`), or empty bytes."""
 
     async def set_repair_order(self, data: bytes) -> None: ...
 
@@ -324,37 +323,37 @@ class ClusterAdmin(Protocol):
 
 
 class RestoreStore(Protocol):
-    """What backup and restore need beyond the other contracts."""
+    """The low-level operations that backup and restore need from a metadata store."""
 
     id_warning: str | None
-    """What operators must be told after a restore, if `skip_ids` cannot protect all clients."""
+    """A warning for operators after a restore, if `skip_ids` cannot protect all clients."""
 
     @property
     def directory(self) -> str:
-        """The tree path of the records of `metadata.restores`."""
+        """The path of the records that are not backed up. It has one directory per cluster."""
 
     async def next_id(self) -> int:
-        """The current value of the ledger id counter; no id is allocated."""
+        """Read the ledger id counter without allocating an id."""
 
     async def skip_ids(self, issued: int, held: Sequence[int] = ()) -> None:
-        """Move the counter well past its value, `issued`, and the `held` ids it could reach (`metadata.id_blocks`)."""
+        """Advance the ledger id counter far beyond its value, `issued` and the ids that bookies hold (`id_blocks`)."""
 
     async def export_ledger(self, ledger_id: int) -> tuple[bytes, int] | None:
-        """The stored bytes and the creation time in ms; None if there is no such ledger."""
+        """Return a ledger's stored metadata bytes and its creation time in ms, or None if it does not exist."""
 
     async def import_ledger(self, ledger_id: int, data: bytes) -> None:
-        """Store exported bytes. May be repeated."""
+        """Store ledger metadata bytes from `export_ledger`. Idempotent."""
 
     async def set_instance_id(self, expected: str | None, instance_id: str) -> None:
-        """Replace the id `expected` (None: there is none) and pin the driver to the new one. Raises
+        """Replace the instance id `expected` (None if there is none), and pin the driver to the new one. Raises
         `ClusterMismatch`."""
 
     async def prepare(self, source: LedgerLayout | None) -> None:
-        """Create the structure of an empty cluster, with the layout `source` if that suits store and address."""
+        """Create the structure of an empty cluster for a restore, with the layout `source` if the store supports it."""
 
 
 class MetadataDriver(Protocol):
-    """One connection (session) to a metadata store. Make one with `bookkeeper.metadata.open_driver`."""
+    """A session with a metadata store, and the interfaces that use it. Create one with `open_driver`."""
 
     @property
     def layout(self) -> LayoutStore: ...
@@ -380,13 +379,13 @@ class MetadataDriver(Protocol):
     def restores(self) -> RestoreStore: ...
     @property
     def tree(self) -> RecordTree:
-        """Records of other kinds (`metadata.tree`)."""
+        """The general-purpose hierarchy of records, which streams and brokers use (`metadata.tree`)."""
 
     async def open(self, *, create: bool = False) -> None:
-        """Connect. Does not require an initialised cluster. Raises `ServiceUnavailable`.
+        """Connect to the store, which need not hold a cluster yet. Raises `ServiceUnavailable`.
 
-        `create`: make the store itself where that is ours to do (an SQLite file), for a cluster that is about to be
-        initialised. Without it an address that leads nowhere is `NotInitialized`: a typo makes no new store.
+        `create` also creates a missing SQLite file. Without it, a missing file raises `NotInitialized`, so that a
+        mistyped address creates no new store.
         """
 
     async def close(self) -> None:

@@ -1,4 +1,4 @@
-"""From a metadata service address to its driver.
+"""Creates the driver for a metadata service URI.
 
 | scheme | driver | needs |
 |---|---|---|
@@ -7,7 +7,7 @@
 | sqlite | `sqlite.SqliteDriver` | nothing; one machine |
 | memory | `memory.MemoryDriver` | nothing; one process. Runtimes that share a `services` table share the store |
 
-Drivers are imported when they are asked for.
+Drivers are imported on first use.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ Conf = Mapping[str, Any]
 
 
 def open_driver(uri: str, runtime: Runtime, config: Settings | Conf | None = None) -> MetadataDriver:
-    """The driver for an address, not yet connected: `await driver.open()` does that.
+    """Create the driver for a metadata service URI. Call its `open` to connect.
 
-    Raises `ConfigurationError` for a bad or unknown address, or when the driver's library is not installed.
+    Raises `ConfigurationError` for an invalid URI, or if the driver's library is not installed.
     """
     parsed = parse_service_uri(uri)
     conf: Conf = config.model_dump() if isinstance(config, Settings) else config or {}

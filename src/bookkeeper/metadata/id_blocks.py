@@ -1,4 +1,4 @@
-"""Where ledger ids continue after a restore. No I/O.
+"""Chooses the ledger id at which allocation continues after a restore. No I/O.
 
 A restored store does not know which ids were issued after its backup, and bookies that are down cannot say. The
 counter therefore moves to a new block of 2^32 ids, which is one `HOB-` node in ZooKeeper. The block number is at least
@@ -21,11 +21,12 @@ LAST_INITIAL_BLOCK = 1
 """Ids start in block 0, or on etcd in block 1. Streams take a higher block as the sign of a restore."""
 
 REACH = 2**16
-"""Blocks. A ledger further ahead of the counter had its id chosen by an application, and must not exhaust the ids."""
+"""A distance in blocks. An id further ahead of the counter was chosen by an application, and is not skipped."""
 
 
 def unused_block(issued: int, held: Iterable[int], now_ms: int) -> int:
-    """A block above the id `issued` and above the `held` ids within reach. Raises `LedgerIdOverflow`."""
+    """Return a block of ledger ids above `issued`, and above the `held` ids within `REACH`. Raises
+    `LedgerIdOverflow`."""
     last = max(issued >> BLOCK_BITS, (now_ms - EPOCH_MS) // HOUR_MS, LAST_INITIAL_BLOCK)
     blocks = {ledger_id >> BLOCK_BITS for ledger_id in held}
     block = 1 + max([last, *(each for each in blocks if each <= last + REACH)])

@@ -20,7 +20,7 @@ class ClusterMissing(ClusterMismatch, NotInitialized):
 
 
 class ClusterPin:
-    """The first instance id that a driver saw. A ZooKeeper root without an instance id counts as the id ""."""
+    """Remembers the first instance id that a driver saw. A ZooKeeper root without one counts as the empty id."""
 
     def __init__(self) -> None:
         self.instance_id: str | None = None

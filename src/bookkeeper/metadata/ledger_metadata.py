@@ -1,4 +1,4 @@
-"""The record that describes one ledger: an immutable value, replaced as a whole by compare-and-set (metadata §1)."""
+"""The metadata of one ledger: an immutable value, replaced as a whole by compare-and-set (spec metadata §1)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class LedgerMetadata:
     ack_quorum: int
     """Bookies that must have an entry before it is acknowledged."""
     ensembles: Mapping[int, tuple[BookieId, ...]]
-    """First entry id -> members; keys ascending; the last one is the current ensemble while not closed."""
+    """Maps each fragment's first entry id to its bookies, in ascending order. The last is the current ensemble."""
     state: LedgerState = LedgerState.OPEN
     """OPEN, IN_RECOVERY or CLOSED. A closed ledger never reopens."""
     last_entry_id: int = -1
@@ -39,7 +39,7 @@ class LedgerMetadata:
     password: bytes | None = field(default=b"", repr=False)
     """Stored in plain text; None if the record has no digest type."""
     ctime: int = -1
-    """Milliseconds since 1970; -1 unknown."""
+    """The creation time in milliseconds since 1970, or -1 if unknown."""
     store_ctime: bool = False
     """Whether ctime is part of the record (else it came from the store). Not serialized."""
     ctoken: int = 0
@@ -84,12 +84,12 @@ class LedgerMetadata:
 
     @property
     def last_ensemble(self) -> tuple[int, tuple[BookieId, ...]]:
-        """First entry id and members of the current ensemble."""
+        """The first entry id and the bookies of the ledger's last fragment."""
         first = max(self.ensembles)
         return first, self.ensembles[first]
 
     def ensemble_at(self, entry_id: int) -> tuple[BookieId, ...]:
-        """The ensemble that holds an entry: that of the greatest key not above it."""
+        """Return the ensemble of the fragment that contains an entry."""
         found: tuple[BookieId, ...] | None = None
         for first, members in self.ensembles.items():
             if first > entry_id:
@@ -100,21 +100,23 @@ class LedgerMetadata:
         return found
 
     def next_ensemble_change(self, entry_id: int) -> int:
-        """The first key above an entry; -1 if there is none."""
+        """Return the first entry id of the fragment after the one with this entry, or -1 if there is none."""
         return next((first for first in self.ensembles if first > entry_id), -1)
 
-    # --- changes; each gives a new record without the creation token, as the Java builder does ---
+    # --- updates; as in Java, each returns a copy without the creation token ---
 
     def in_recovery(self) -> Self:
-        """A copy in the state IN_RECOVERY."""
+        """Return a copy of the metadata in the state IN_RECOVERY."""
         return replace(self, state=LedgerState.IN_RECOVERY, ctoken=0)
 
     def close(self, last_entry_id: int, length: int) -> Self:
-        """A closed copy with the given last entry (-1: empty) and payload length in bytes."""
+        """Return a closed copy of the metadata, with its last entry id (-1 if empty) and its length in payload
+        bytes."""
         return replace(self, state=LedgerState.CLOSED, last_entry_id=last_entry_id, length=length, ctoken=0)
 
     def with_ensemble(self, first_entry_id: int, members: Sequence[BookieId]) -> Self:
-        """Replace the ensemble at a key, or append one above the last key."""
+        """Return a copy in which the fragment that starts at an entry has this ensemble. A new fragment must be
+        last."""
         ensembles = dict(self.ensembles)
         if first_entry_id not in ensembles and first_entry_id < self.last_ensemble[0]:
             raise ValueError(f"ensemble at {first_entry_id} would come before the last one")
@@ -123,9 +125,9 @@ class LedgerMetadata:
 
 
 def same_ledger(one: LedgerMetadata, other: LedgerMetadata) -> bool:
-    """Whether two records from the store describe one ledger, and not two that had the same id.
+    """Return whether two metadata records describe the same ledger, and not two ledgers that had the same id.
 
-    Versions cannot tell, because ZooKeeper starts them at 0 again. So this compares all that never changes.
+    Versions cannot decide this, because ZooKeeper restarts them at 0. So this compares all immutable fields.
     """
     fixed = ("ledger_id", "ctime", "quorums", "digest_type", "password")
     if {**one.custom_metadata, LOST_ENTRIES: b""} != {**other.custom_metadata, LOST_ENTRIES: b""}:

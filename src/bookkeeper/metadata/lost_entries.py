@@ -30,7 +30,7 @@ _FORMAT = RecordFormat(_Lost, "lost entries")
 
 
 def lost_entries(metadata: LedgerMetadata) -> Availability | None:
-    """Return the ids that were given up, or None if there are none."""
+    """Return the ids of a ledger's entries whose loss was accepted, or None if there are none."""
     value = metadata.custom_metadata.get(LOST_ENTRIES) if metadata.closed else None
     if value and (lost := _FORMAT.decode_or_none(value)) and lost.ledger == metadata.ledger_id:
         with suppress(ValueError, ProtocolError):
@@ -39,7 +39,7 @@ def lost_entries(metadata: LedgerMetadata) -> Availability | None:
 
 
 def with_lost_entries(metadata: LedgerMetadata, entry_ids: Iterable[int]) -> LedgerMetadata:
-    """Return a copy in which exactly these ascending ids are given up. Raises `RecordTooLarge`."""
+    """Return a copy of the metadata that lists exactly these ascending entry ids as lost. Raises `RecordTooLarge`."""
     custom = {key: value for key, value in metadata.custom_metadata.items() if key != LOST_ENTRIES}
     if decode_availability(encoded := encode_availability(entry_ids)).count:
         if len(encoded) > MAX_BYTES or metadata.format_version == 1:
@@ -52,7 +52,7 @@ def with_lost_entries(metadata: LedgerMetadata, entry_ids: Iterable[int]) -> Led
 
 
 def first_surviving(entries: range, ensemble_size: int, lost: Availability | None) -> Iterable[int]:
-    """Return one of `entries` for each write set, unless all of that write set's are lost."""
+    """Return the first of `entries` in each write set that is not lost."""
     if lost is None:
         return entries[:ensemble_size]
     stripes = (entries[offset::ensemble_size] for offset in range(ensemble_size))

@@ -1,14 +1,11 @@
-"""Metadata in memory: for tests, demonstrations and the simulation. Nothing is kept.
+"""An in-memory metadata store for tests, demonstrations and the simulation.
 
-A `MemoryStore` plays the server; each `MemoryDriver` is one client of it with a session of its own. What can go wrong
-between them is decided by `StoreFaults`: delays, requests that do not arrive, answers that get lost, late news of
-changes. `MemoryStore.expire` ends a session from the server's side.
+A `MemoryStore` acts as the server, and each `MemoryDriver` is a client with its own session. `StoreFaults` injects
+delays, lost requests, lost responses and late notifications. `MemoryStore.expire` expires a session.
 
-Theory of operation
-
-The store may belong to a different simulated machine than its clients. So whatever it starts by itself (expiry of
-sessions) runs in the context it was made in, and whatever it tells a client runs in the context the client attached
-in: a crashed client hears nothing more, and cannot take the store's timers with it.
+The store and its clients may be on different simulated machines. So the store's timers run in the context that created
+it, and notifications run in the client's context. A crashed client then receives nothing more, and does not cancel the
+store's timers.
 """
 
 from __future__ import annotations
@@ -33,25 +30,25 @@ FACTORY = "memory"
 
 
 class StoreFaults:
-    """What happens between a client and the store; this one: nothing. Override to inject faults.
+    """Hooks that inject faults between a client and the in-memory store. The base class injects none.
 
-    `client` is the name given to the driver, `operation` a name like `ledgers.write` or `session.renew`.
+    `client` is the driver's name, and `operation` a name such as `ledgers.write` or `session.renew`.
     """
 
     async def before(self, client: str, operation: str) -> None:
-        """A request is under way. Sleep to delay it; raise `ServiceUnavailable` to lose it."""
+        """Called before a request reaches the store. Sleep to delay it, or raise `ServiceUnavailable` to drop it."""
 
     async def after(self, client: str, operation: str) -> None:
-        """The request was carried out. Sleep to delay the answer; to lose it, raise `ServiceUnavailable` with
-        `maybe_applied`."""
+        """Called after the store has applied a request. Sleep to delay the response, or raise `ServiceUnavailable` with
+        `maybe_applied` to drop it."""
 
     def news_delay(self, client: str) -> float:  # noqa: ARG002
-        """Seconds until news of a change reach the client."""
+        """Return the delay in seconds before the client is notified of a change."""
         return 0.0
 
 
 class MemoryStore:
-    """The server's side: records, sessions, and who is told of changes."""
+    """The server side of the in-memory store: holds records and sessions, and notifies clients of changes."""
 
     def __init__(self, runtime: Runtime, *, faults: StoreFaults | None = None) -> None:
         self.faults = faults if faults is not None else StoreFaults()
@@ -59,19 +56,19 @@ class MemoryStore:
         self._context = contextvars.copy_context()
         self._topics: dict[str, dict[str, Record]] = {topic: {} for topic in Topic}
         self._keys: dict[str, list[str]] = {topic: [] for topic in Topic}
-        """Those of `_topics`, ascending."""
+        """Each table's keys, in ascending order."""
         self._revisions: dict[str, Version] = dict.fromkeys(Topic, 0)
         self._revision: Version = 0
         self._sessions: dict[int, TimerHandle] = {}
         self._last_session = PERMANENT
         self._clients: dict[_Client, contextvars.Context] = {}
         self.on_change: Callable[[Topic, str, Record | None], None] | None = None
-        """Sees every change of a record at once: topic, key, and the new record or None. For checks."""
+        """Called at once with the table, key and new record (or None) of every change. For checkers."""
 
     # --- records ---
 
     def transact(self, transaction: Callable[[Transaction], T]) -> T:
-        """Run a transaction at once."""
+        """Run a transaction synchronously, and roll it back if it raises."""
         tx = _MemoryTransaction(self)
         try:
             result = transaction(tx)
@@ -86,7 +83,7 @@ class MemoryStore:
         return result
 
     def records(self, topic: Topic) -> dict[str, Record]:
-        """A copy of a topic's records, for checks."""
+        """Return a copy of a table's records by key."""
         return dict(self._topics[topic])
 
     # --- sessions ---
@@ -105,7 +102,7 @@ class MemoryStore:
         return True
 
     def expire(self, session: int) -> None:
-        """End a session: its records vanish, its client learns of it at its next renewal."""
+        """Expire a session and delete its ephemeral records. Its client finds out at the next renewal."""
         timer = self._sessions.pop(session, None)
         if timer is None:
             return
@@ -125,7 +122,7 @@ class MemoryStore:
     def is_live(self, session: int) -> bool:
         return session in self._sessions
 
-    # --- news ---
+    # --- notifications ---
 
     def attach(self, client: _Client) -> None:
         self._clients[client] = contextvars.copy_context()
@@ -143,7 +140,7 @@ class _MemoryTransaction(Transaction):
         self._store = store
         self.changes: list[Change] = []
         self._before: list[tuple[Topic, str, Record | None, Version]] = []
-        """Topic, key, record and the topic's revision before each change, to be restored from the last to the first."""
+        """The undo log: table, key, record and table revision before each change."""
 
     def get(self, topic: Topic, key: str) -> Record | None:
         return self._store._topics[topic].get(key)
@@ -208,7 +205,7 @@ class _MemoryTransaction(Transaction):
 
 
 class _Client(RecordStore):
-    """A client's connection to the store."""
+    """One client's connection to the in-memory store, on which faults are injected."""
 
     def __init__(self, store: MemoryStore, name: str) -> None:
         self.name = name
@@ -245,7 +242,7 @@ class _Client(RecordStore):
 
     async def _request(self, name: str, action: Callable[[], T]) -> T:
         faults = self._store.faults
-        await asyncio.sleep(0)  # as with a real store, others have their turn
+        await asyncio.sleep(0)  # yield to other tasks, as a real request would
         await faults.before(self.name, name)
         result = action()
         await faults.after(self.name, name)
@@ -257,8 +254,8 @@ class _Client(RecordStore):
 
 
 class MemoryDriver(RecordDriver):
-    """A client of a `MemoryStore`. `name` is how fault injection knows it; `limits` lets it bear no more than another
-    kind of store does."""
+    """The metadata driver for a `MemoryStore`. `name` identifies it to `StoreFaults`, and `limits` imitates another
+    store's transaction limits."""
 
     def __init__(
         self,
@@ -286,5 +283,5 @@ class MemoryDriver(RecordDriver):
 
     @property
     def session(self) -> int:
-        """The id of the session, for `MemoryStore.expire`; 0 while there is none."""
+        """The current session id, as `MemoryStore.expire` takes it, or 0 without a session."""
         return self._link.session.current

@@ -1,4 +1,4 @@
-"""How many unreferenced ledgers the latest maintenance of each stream namespace left, for the metrics.
+"""Publishes how many unreferenced ledgers each stream namespace had at its last maintenance, for the metrics.
 
     <cluster directory>/orphans/<namespace, percent-encoded>    {"v": 1, "waiting": 2, "kept": 0}; absent if both are 0
 
@@ -25,7 +25,7 @@ _FORMAT = RecordFormat(OrphanCounts, "orphan counts")
 
 
 async def publish_counts(tree: RecordTree, cluster: str, namespace: str, counts: OrphanCounts) -> None:
-    """`cluster`: the cluster directory. Writes only if the counts have changed. Raises `MetadataError`."""
+    """Store a namespace's counts below the cluster directory `cluster`, if they changed. Raises `MetadataError`."""
     path = f"{cluster}/orphans/{quote(namespace, safe='')}"
     node, data = await tree.get(path), _FORMAT.encode(counts)
     if not any(counts):
@@ -37,7 +37,7 @@ async def publish_counts(tree: RecordTree, cluster: str, namespace: str, counts:
 
 
 async def read_counts(driver: MetadataDriver) -> dict[str, OrphanCounts]:
-    """By namespace. Raises `MetadataError`."""
+    """Read the counts of unreferenced ledgers, by namespace. Raises `MetadataError`."""
     directory = f"{await cluster_directory(driver)}/orphans"
     listing = await driver.tree.children(directory)
     names, found = listing.names if listing else (), {}

@@ -22,14 +22,14 @@ class RebalanceStatus:
     """When the record was written."""
     copied_bytes: int = 0
     remaining_bytes: int = 0
-    """Estimated."""
+    """An estimate."""
     moved_ledgers: int = 0
     failed_ledgers: int = 0
     paused: bool = False
-    """Whether it waits for repair."""
+    """Whether rebalancing waits for repair to finish."""
     finished: bool = False
     drain: list[str] = field(default_factory=list)
-    """The bookies that it empties."""
+    """The bookies that are being drained."""
 
     def encode(self) -> bytes:
         return _FORMAT.encode(self)
@@ -43,7 +43,7 @@ async def status_path(driver: MetadataDriver) -> str:
 
 
 async def read_status(driver: MetadataDriver) -> tuple[RebalanceStatus | None, bool]:
-    """The latest status, and whether its process is running. Raises `MetadataError`."""
+    """Return the status of the latest rebalancing, and whether it is still running. Raises `MetadataError`."""
     path = await status_path(driver)
     if (node := await driver.tree.get(path)) is None:
         return None, False

@@ -3,8 +3,8 @@
 The record `hold` in the cluster directory exists while garbage collection is suspended. Each bookie then reports in its
 witness (`bookie_records`) which of its ledgers the restored metadata does not protect.
 
-A hold with `suspect_from` is only a suspicion, and covers only the ledgers that the
-bookies report. Release 0.2.0 ignores that field, and so holds everything.
+A hold with `suspect_from` is only a suspicion, and covers only the ledgers that the bookies report. Release 0.2.0
+ignores that field, and so holds everything.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class HoldStatus:
-    """A hold, and what the bookies have reported for it."""
+    """A suspension of garbage collection, with each bookie's report of the ledgers that are at risk."""
 
     hold: Versioned[Hold]
     reports: dict[BookieId, Witness]
@@ -53,7 +53,7 @@ class HoldStatus:
         return bool(self.hold.value.suspect_from)
 
     def risks(self) -> list[str]:
-        """What garbage collection could destroy if it were resumed now."""
+        """Describe the data that garbage collection could destroy if it were resumed now."""
         found = [f"{bookie} has not reported (it is down, or runs another version)" for bookie in self.unreported]
         for bookie, report in self.reports.items():
             for count, ids, what in (
@@ -70,7 +70,7 @@ _HOLD = RecordFormat(Hold, "garbage collection hold", optional=["suspect_from"])
 
 
 class RestoreRecords:
-    """The records of one cluster. All calls raise `MetadataError`."""
+    """Suspends and resumes one cluster's garbage collection after a restore. All calls raise `MetadataError`."""
 
     def __init__(self, driver: MetadataDriver, instance_id: str | None) -> None:
         self._driver = driver
@@ -80,19 +80,19 @@ class RestoreRecords:
         self.bookies = BookieRecords(driver, self._directory)
 
     async def hold(self) -> Versioned[Hold] | None:
-        """Return the hold if it covers the whole cluster."""
+        """Return the garbage collection hold, or None if there is none or a restore is only suspected."""
         found = await self.hold_or_suspicion()
         return None if found is None or found.value.suspect_from else found
 
     async def hold_or_suspicion(self) -> Versioned[Hold] | None:
-        """Read the hold, also if it is only a suspicion. An unreadable record counts as a full hold."""
+        """Read the garbage collection hold, even if a restore is only suspected. An unreadable one is a full hold."""
         if (node := await self._tree.get(self._path, fresh=True)) is None:
             return None
         hold = _HOLD.decode_or_none(node.data, warn_about=self._path) or Hold("its record cannot be parsed", 0)
         return Versioned(hold, node.version)
 
     async def suspend_gc(self, hold: Hold) -> None:
-        """Create the hold, or widen an existing suspicion to cover it."""
+        """Suspend garbage collection: create the hold, or widen an existing one that is only a suspicion."""
         while True:
             with suppress(RecordExists, RecordChanged, NoSuchRecord):  # another process made progress
                 if (found := await self.hold_or_suspicion()) is None:
@@ -107,14 +107,15 @@ class RestoreRecords:
                 return
 
     async def announce_survey(self, bookie: BookieId, stored: Versioned[Witness] | None) -> Versioned[Witness]:
-        """Keep `end_if_safe` from ending a hold before this bookie has reported, even if it has no cookie."""
+        """Record that a bookie is about to report its ledgers at risk, so that `end_if_safe` waits for it even if it
+        has no cookie."""
         witness = Witness(stored.value.sequence if stored else 0, SURVEYING)
         version = await self.bookies.write_witness(bookie, witness, stored.version if stored else None)
         await self._tree.write(self._directory, b"")
         return Versioned(witness, version)
 
     async def end_if_safe(self, hold: Hold) -> bool:
-        """End this hold if every bookie has reported that nothing is at risk. Returns whether this call did."""
+        """Resume garbage collection if every bookie reports nothing at risk. Returns whether this call ended `hold`."""
         directory = await self._tree.get(self._directory, fresh=True)
         if directory is None or (status := await self.status()) is None or status.hold.value != hold or status.risks():
             return False
@@ -144,9 +145,11 @@ class RestoreRecords:
         return status
 
     async def check_recoverable(self, ledger_id: int) -> None:
-        """Refuse to recover a ledger on an outdated ensemble, which could close it before acknowledged entries.
+        """Raise `MetadataError` if a restore may have outdated the ledger's ensemble, so that recovery could close it
+        before acknowledged entries.
 
-        Any bookie that has not reported may hold such entries. A suspicion waits only for those that are about to."""
+        Any bookie that has not reported may hold such entries. A suspicion waits only for those that are about to.
+        """
         status = await self.status()
         if status is None:
             return
@@ -169,7 +172,7 @@ class RestoreRecords:
             )
 
     async def _will_report(self, bookie: BookieId) -> bool:
-        """Whether the bookie is running, and is not Java's."""
+        """Return whether the bookie will report its ledgers at risk: it is running, and is not a Java bookie."""
         try:
             info = await self._driver.discovery.info(bookie)
         except (NoSuchBookie, CorruptMetadata):

@@ -1,11 +1,10 @@
-"""A record that a server keeps for the life of its session, and that reveals a restore of the store (spec safety MF-9).
+"""An ephemeral record by which a server detects a restore of the metadata store (spec safety MF-9).
 
 A snapshot of ZooKeeper or etcd contains sessions and their ephemeral records. After a restore, a running process keeps
 renewing its session, so locks that it had released, and the mode that it had left, return and never expire.
 
 The process therefore replaces this record whenever its state has changed. As long as the store has the latest one, it
-also has the latest ephemerals. Records are children of `<RestoreStore.directory>/<instance id>/sessions`, named
-`<owner> <session> <count> <sequence number>` with `+` between the parts.
+also has the latest ephemerals. The records are `<cluster directory>/sessions/<owner>+<session>+<count>+<sequence>`.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from .tree import Member
 log = logging.getLogger(__name__)
 
 VERIFY_SECONDS = 10.0
-"""Between checks without a reconnect, which SQLite does not have."""
+"""The interval at which the record is read back without a reconnect. SQLite has no reconnects."""
 
 
 async def read_session_records(driver: MetadataDriver, owners: Collection[str]) -> dict[str, bytes]:
-    """The latest record of each of these owners that has one. Raises `MetadataError`."""
+    """Read the state that each of these servers last published in its session record. Raises `MetadataError`."""
     directory = f"{await cluster_directory(driver)}/sessions"
     listing = await driver.tree.children(directory)
     names = sorted(listing.names if listing else (), key=lambda name: name.rpartition("+")[2])
@@ -38,7 +37,7 @@ async def read_session_records(driver: MetadataDriver, owners: Collection[str]) 
 
 
 class SessionRecord:
-    """Publishes `state()`, at most every `interval` seconds."""
+    """Keeps a server's `state()` in an ephemeral record, which it rewrites at most every `interval` seconds."""
 
     def __init__(self, driver: MetadataDriver, owner: str, state: Callable[[], bytes], interval: float) -> None:
         self._driver = driver
@@ -51,7 +50,7 @@ class SessionRecord:
         self._reconnected = False
 
     async def keep(self) -> None:
-        """Keep the record current. Returns when the session has survived, but its records may have gone back."""
+        """Keep the record current. Returns once a restore may have rolled back the records of a surviving session."""
         wake = asyncio.Event()
 
         def on_session(event: SessionEvent) -> None:
@@ -76,7 +75,7 @@ class SessionRecord:
             unsubscribe()
 
     async def _step(self, *, verify: bool) -> bool:
-        """Whether the records may have gone back."""
+        """Publish the state if necessary, and return whether the session's records may have been rolled back."""
         old, state, reconnected = self._member, self._state(), self._reconnected
         self._reconnected = False
         changed = old is None or state != self._published

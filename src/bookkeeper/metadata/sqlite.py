@@ -2,12 +2,12 @@
 
     sqlite:///absolute/path/metadata.db[?root=name]
 
-`root` names one of several clusters in the file. Local file systems only. Processes that are killed lose their
-registrations and locks at once. All blocking work is done by one thread per driver; see `sqlite_file`. Transactions
-that wait for it are run together, and share one commit: so many at once cost little more than one.
+`root` selects one of several clusters in the file, which must be on a local file system. A killed process loses its
+registrations and locks at once. Each driver does its blocking work on one thread (`sqlite_file`), and queued
+transactions share one commit.
 
-Changes made by other processes are noticed by looking at SQLite's data version every `poll_interval_ms`; own changes
-are told at once.
+Changes by other processes are detected by polling SQLite's data version every `poll_interval_ms`. A driver's own
+changes are reported at once.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .uri import ServiceUri
 T = TypeVar("T")
 
 Line = deque[Call[Any]]
-"""Transactions that wait for the thread. The loop appends, the thread takes from the left."""
+"""Transactions that wait for the worker thread. The loop appends, and the thread pops from the left."""
 
 log = logging.getLogger(__name__)
 
@@ -41,22 +41,22 @@ FACTORY = "sqlite"
 DEFAULT_ROOT = "ledgers"
 DEFAULT_POLL_INTERVAL_MS = 50
 LIMITS = TransactionLimits(operations=SCAN_LIMIT, bytes=LARGEST_RECORD)
-"""Of a transaction of the tree: more would keep other processes waiting."""
+"""A larger transaction would keep other processes waiting."""
 
 BUSY_TIMEOUT_MS = 5_000
 """How long one transaction waits for those of other processes."""
 
 TOGETHER = 128
-"""Transactions that share a commit at most: the file is theirs for some milliseconds."""
+"""The most transactions in one commit, which then locks the file for a few milliseconds."""
 
 LONGEST_POLL_PAUSE_SECONDS = 5.0
-"""Between two looks at a file that cannot be read."""
+"""The longest pause between polls while the file cannot be read."""
 
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 class SqliteStore(RecordStore):
-    """The file, seen from the loop."""
+    """The asynchronous side of the SQLite store, which runs each operation on a worker thread."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class SqliteStore(RecordStore):
         await self._in_lane(lambda: self._file.end_session(session))
 
     async def _in_lane(self, call: Callable[[], T]) -> T:
-        """Run `call` on the thread. What changed is told even if it failed, or no task waits for it any more."""
+        """Run `call` on the worker thread. Changes are reported even if it fails or the caller is cancelled."""
         if self._lane is None:
             raise ServiceUnavailable("the metadata driver is not open")
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -130,7 +130,7 @@ class SqliteStore(RecordStore):
         return await answer
 
     async def _poll(self) -> None:
-        """For ever. While the file cannot be read it is looked at ever more rarely, and that is said once."""
+        """Poll for changes by other processes until cancelled. While the file is unreadable, back off and log once."""
         backoff = Backoff(self._poll_interval, max(LONGEST_POLL_PAUSE_SECONDS, self._poll_interval))
         failures = 0
         while True:
@@ -146,9 +146,9 @@ class SqliteStore(RecordStore):
 
 
 class _Joined(Generic[T]):
-    """Runs a transaction with those that were queued behind it meanwhile, unless it was run with one before it.
+    """Runs a transaction in one commit with those queued behind it, unless an earlier batch has included it.
 
-    The lane keeps the order in which they were queued: who comes first finds itself at the head of the line.
+    The executor runs these in queue order, so a transaction that has not run yet is at the head of the queue.
     """
 
     __slots__ = ("_call", "_file", "_line", "_write")
@@ -160,7 +160,7 @@ class _Joined(Generic[T]):
         self._write = write
 
     def queue(self) -> None:
-        """On the loop, before it is posted to the lane."""
+        """Queue the transaction. Call this on the event loop, before posting it to the executor."""
         self._line.append(self._call)
 
     def __call__(self) -> T:
@@ -172,7 +172,7 @@ class _Joined(Generic[T]):
 
 
 class _Outcome(NamedTuple):
-    """What a call on the thread came to, and what changed."""
+    """The result or error of a call on the worker thread, and the changes observed during it."""
 
     result: Any
     error: BaseException | None
@@ -188,7 +188,7 @@ def _step(call: Callable[[], Any], file: SqliteFile) -> _Outcome:
 
 
 def _read_boot_id(runtime: Runtime) -> str:
-    """Differs after each boot; empty where the system has none (then sessions end by their locks and deadlines)."""
+    """Return the kernel's boot id, or "" if there is none. Sessions then end only by their locks and deadlines."""
     try:
         with runtime.files.open(_BOOT_ID) as file:
             return file.pread(64, 0).decode().strip()
@@ -197,7 +197,7 @@ def _read_boot_id(runtime: Runtime) -> str:
 
 
 class SqliteDriver(RecordDriver):
-    """See the module's text."""
+    """The metadata driver for a `sqlite://` URI. Raises `ConfigurationError` for an unknown parameter."""
 
     def __init__(
         self,

@@ -1,30 +1,22 @@
-"""The blocking side of the SQLite store: the file's layout, transactions, sessions. Used by one thread only.
+"""The blocking side of the SQLite store: schema, transactions and sessions. Only one thread may use it.
 
-| table | holds |
-|---|---|
-| records(root, topic, key, version, ctime_ms, session, data) | the records of every cluster (`root`) in the file |
-| topics(root, topic, revision) | the version of each topic's last change |
-| changes(revision, root, topic, key, at_ms) | the last changes, whose row ids are the versions: never used twice |
-| sessions(id, boot_id, deadline_ms) | live sessions; deadline on the machine's clock since boot |
+    records(root, topic, key, version, ctime_ms, session, data)   the records of every cluster (`root`) in the file
+    topics(root, topic, revision)                                 the version of each `Table`'s last change
+    changes(revision, root, topic, key, at_ms)                    recent changes; row ids are versions, never reused
+    sessions(id, boot_id, deadline_ms)                            live sessions, with deadlines on the monotonic clock
 
-`PRAGMA user_version` is the version of this layout.
+`PRAGMA user_version` is the schema version. The column `topic` holds the name of a `Table`.
 
-Theory of operation
+- The write-ahead log uses `synchronous=FULL`, so a commit is durable when it returns. Readers never wait, and writers
+  are serialized by `BEGIN IMMEDIATE`.
+- A session ends at its deadline, on a reboot, or as soon as its process dies, which frees its lock on the file
+  `<database>.s<id>`. Each poll and transaction first removes ended sessions and their records. To save system calls, a
+  process usually checks only the lock of the session after its own, and all locks about once a second.
+- Queued transactions share one SQLite transaction, and so one sync. Each has a savepoint, so one that fails leaves no
+  trace. If the commit fails, all of them fail.
+- A commit that fails because the file is locked was not applied. After any other failure, it may have been.
 
-- Write-ahead log with `synchronous=FULL`: a commit is durable when it returns. Readers never wait; writers take turns
-  (`BEGIN IMMEDIATE`).
-- A session ends at its deadline, when the machine boots (another boot id), or at once when its process dies: the
-  owner holds a lock on the file `<database>.s<id>`, which the kernel frees. Each poll and transaction removes ended
-  sessions and their records first. To look at a lock costs a few system calls, so each process looks at one lock only,
-  that of the session next after its own, and at all of them about once a second: many idle clients cost each other
-  next to nothing, and a process that is killed is noticed by its neighbour at the next poll.
-- A commit waits for the disk, whatever is in it. So transactions of this process that wait for the thread together are
-  run one after the other in one transaction of SQLite's, each in a savepoint: one that fails leaves nothing, and the
-  others are committed. If the commit fails, it fails for all.
-- A commit that fails for lack of the lock did not happen. One that fails in any other way may have.
-
-The lock files are held by open files, so a child made by a bare fork would keep a session of its parent alive; use
-spawned processes.
+A forked child inherits the file locks and would keep its parent's session alive, so use spawned processes.
 """
 
 from __future__ import annotations
@@ -74,20 +66,20 @@ CREATE TABLE sessions (id INTEGER PRIMARY KEY AUTOINCREMENT, boot_id TEXT NOT NU
 """
 
 KEEP_CHANGES = 10_000
-"""Changes that are kept at least; one who missed more looks at everything again."""
+"""The minimum length of the change log. A driver that has missed more rereads everything."""
 
 KEEP_CHANGES_MS = 60_000
-"""And for how long at least."""
+"""The minimum time for which a change stays in the log."""
 
 PRUNE_EVERY = 1_000
-"""Changes between two removals of old ones."""
+"""The number of changes between two prunings of the log."""
 
 LARGEST_RECORD = 64 * 1024 * 1024
-"""Bytes; SQLite refuses a larger value."""
+"""The size limit of a value in bytes, which SQLite enforces."""
 
 LOOK_AT_ALL_MS = 1_000
 LOOK_AT_ALL_MS_EACH = 20
-"""Pause between two looks at the locks of all sessions, and what each session adds to it."""
+"""The interval between checks of all sessions' locks, and what each session adds to it."""
 
 _BUSY, _LOCKED, _CORRUPT, _TOO_BIG, _NOT_A_DATABASE = 5, 6, 11, 18, 26
 
@@ -104,7 +96,7 @@ def _failure(error: sqlite3.Error, path: str, *, committing: bool) -> MetadataEr
 
 
 class Call(Generic[T]):
-    """A transaction on its way, and its outcome."""
+    """A queued transaction and, once it has run, its result or error."""
 
     __slots__ = ("done", "error", "result", "transaction")
 
@@ -115,7 +107,7 @@ class Call(Generic[T]):
         self.error: Exception | None = None
 
     def outcome(self) -> T:
-        """The transaction's result, or its error. Once, when it is done."""
+        """Return the finished transaction's result, or raise its error."""
         assert self.done
         if self.error is not None:
             raise self.error
@@ -123,9 +115,9 @@ class Call(Generic[T]):
 
 
 class SqliteFile:
-    """One connection to the file, for the cluster `root`.
+    """One connection to the SQLite file, for the cluster `root`.
 
-    `clock_ms` is the machine's clock since boot, `wall_ms` the time of day; `boot_id` differs after each boot.
+    `clock_ms` is the machine's monotonic clock, `wall_ms` the wall clock, and `boot_id` differs after each boot.
     """
 
     def __init__(
@@ -141,18 +133,19 @@ class SqliteFile:
         """The file's inode and the busy timeout, between `open` and `close`."""
         self._data_version = -1
         self._seen: Version = 0
-        """The last change of other connections that `poll` has told."""
+        """The last revision that `poll` has reported."""
         self._news: list[Change] | None = []
-        """Changes in our cluster since `take_changes`; None: too many to tell."""
+        """This cluster's changes since `take_changes`, or None if they are unknown."""
         self._locks: dict[int, int] = {}
         """Our sessions and the descriptors of their locked files."""
         self._look_at_all_ms = 0
-        """When the locks of all sessions are looked at next."""
+        """When all sessions' locks are checked next."""
 
     # --- open and close ---
 
     def open(self, busy_timeout_ms: int, *, create: bool) -> None:
-        """Raises `ServiceUnavailable`, `ConfigurationError`, `CorruptMetadata`, `NotInitialized`."""
+        """Open the file, and create its schema if it is new. Raises `ServiceUnavailable`, `ConfigurationError`,
+        `CorruptMetadata` and `NotInitialized`."""
         self.path = os.path.realpath(self.path)  # every process must look for lock files in the same place
         directory = os.path.dirname(self.path)
         if not os.path.isdir(directory):
@@ -184,7 +177,7 @@ class SqliteFile:
         self._opened = (_inode(self.path), busy_timeout_ms)
 
     def _follow_path(self) -> None:
-        """If the file was removed or replaced, stop answering from the old one, and open the new one."""
+        """Reopen the database if its file was replaced. Raises `ServiceUnavailable` if it was removed."""
         opened = self._opened
         if opened is None:
             return
@@ -226,7 +219,7 @@ class SqliteFile:
         self._data_version = -1
 
     def close(self) -> None:
-        """Idempotent. Sessions of ours that were not ended look like those of a dead process."""
+        """Close the connection and free the session locks, so that remaining sessions expire. Idempotent."""
         self._opened = None
         for lock in self._locks.values():
             os.close(lock)
@@ -238,7 +231,7 @@ class SqliteFile:
     # --- transactions ---
 
     def run(self, calls: Sequence[Call[Any]], *, write: bool) -> None:
-        """Run transactions together; each has its outcome then."""
+        """Run transactions in one commit, and store each one's result or error in its `Call`."""
         changes: list[Change] = []
         try:
             self._sweep()
@@ -260,14 +253,14 @@ class SqliteFile:
         self._add_news(changes)
 
     def _run_one(self, db: sqlite3.Connection, call: Call[Any]) -> list[Change]:
-        """One transaction among others; returns what it changed. Raises only what is the end of all of them."""
+        """Run one transaction in a savepoint, and return its changes. Raises only if the whole batch has failed."""
         tx = _SqliteTransaction(self, db)
         db.execute("SAVEPOINT one")
         try:
             call.result = call.transaction(tx)
         except Exception as error:
             if not db.in_transaction:
-                raise  # SQLite has rolled back all
+                raise  # SQLite has rolled back the whole batch
             db.execute("ROLLBACK TO one")
             tx.changes.clear()
             call.error = _failure(error, self.path, committing=False) if isinstance(error, sqlite3.Error) else error
@@ -275,7 +268,8 @@ class SqliteFile:
         return tx.changes
 
     def take_changes(self) -> Changes:
-        """What changed in our cluster since the last call, as far as we did it or `poll` noticed it."""
+        """Return and clear the changes that this connection has made or polled. None means that anything may have
+        changed."""
         news, self._news = self._news, []
         return news
 
@@ -303,7 +297,7 @@ class SqliteFile:
             raise
 
     def poll(self) -> None:
-        """Look for what other connections changed since the last call."""
+        """Collect the changes that other connections have made since the last poll."""
         self._sweep()
         with self._transaction(write=False) as db:
             data_version = db.execute("PRAGMA data_version").fetchone()[0]
@@ -324,7 +318,7 @@ class SqliteFile:
     # --- sessions ---
 
     def start_session(self, timeout_ms: int) -> int:
-        """A new session, whose lock we hold before others can see it."""
+        """Start a session and return its id. Its lock is taken before other processes can see the session."""
         self._follow_path()
         lock = -1
         try:
@@ -347,7 +341,7 @@ class SqliteFile:
         return session
 
     def renew_session(self, session: int, timeout_ms: int) -> bool:
-        """False if it has ended."""
+        """Extend a session's deadline. Returns False if the session has ended."""
         self._sweep()
         if not self.owns(session):
             return False
@@ -361,7 +355,7 @@ class SqliteFile:
         return alive
 
     def end_session(self, session: int) -> None:
-        """End one of ours."""
+        """End a session of this connection, and delete its ephemeral records."""
         if not self.owns(session):
             return
         with self._transaction() as db:
@@ -370,7 +364,7 @@ class SqliteFile:
         self._unlock(session)
 
     def owns(self, session: int) -> bool:
-        """In a file that was replaced, the number of an earlier session may belong to another process."""
+        """Return whether this connection holds the session. In a replaced file, an old id may be another process's."""
         return session in self._locks
 
     def _sweep(self) -> None:
@@ -397,7 +391,7 @@ class SqliteFile:
                 _unlink(self._lock_path(session))
 
     def _watched(self, db: sqlite3.Connection) -> list[int]:
-        """The sessions of others whose locks are to be looked at now."""
+        """Return the other processes' sessions whose locks are due to be checked."""
         now = self._clock_ms()
         if now < self._look_at_all_ms:
             own = max(self._locks, default=0)
@@ -410,7 +404,7 @@ class SqliteFile:
         return others
 
     def _ended(self, db: sqlite3.Connection, watched: list[int]) -> list[int]:
-        """Sessions that are over: by their deadline, by a boot, or, of those `watched`, as no process locks them."""
+        """List the sessions that have ended: by deadline, by a reboot, or among `watched` by the loss of their lock."""
         ended = {
             session
             for (session,) in db.execute(
@@ -420,7 +414,7 @@ class SqliteFile:
         return sorted(ended | {session for session in watched if _is_unlocked(self._lock_path(session))})
 
     def _remove_session(self, db: sqlite3.Connection, session: int) -> list[Change]:
-        """Returns what that changes in our cluster."""
+        """Delete a session and its ephemeral records, and return the changes in this cluster."""
         db.execute("DELETE FROM sessions WHERE id = ?", (session,))
         owned = db.execute(
             "SELECT root, topic, key FROM records WHERE session = ? AND session != 0 ORDER BY root, topic, key",
@@ -442,15 +436,15 @@ class SqliteFile:
 
 
 def _is_unlocked(path: str) -> bool:
-    """Whether the process that held the lock is gone."""
+    """Return whether a session's lock file is unlocked, which means that its process has ended."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return True
     except OSError:
-        return False  # not ours to look at: its deadline decides
+        return False  # no permission to check, so the deadline decides
     try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared: two who look must not see each other
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, so that concurrent checks do not conflict
     except OSError:
         return False
     finally:
@@ -476,7 +470,7 @@ def _last_revision(db: sqlite3.Connection) -> Version:
 
 
 def record_change(db: sqlite3.Connection, root: str, topic: str, key: str, wall_ms: int) -> Version:
-    """Take the next version for a change of a record."""
+    """Append a record's change to the change log, and return its new version."""
     cursor = db.execute(
         "INSERT INTO changes (root, topic, key, at_ms) VALUES (?, ?, ?, ?)", (root, topic, key, wall_ms)
     )

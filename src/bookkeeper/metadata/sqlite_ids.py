@@ -1,4 +1,4 @@
-"""The highest value of the ledger id counter, kept beside the SQLite file so that it survives a restore of that file.
+"""Keeps the highest value of the ledger id counter beside the SQLite file, so that it survives a restore of that file.
 
 `<database>.ids-<root>` holds one line: the value and the instance id. It is written after the commit, so it is ahead
 of the counter only if the database was restored. It is not synced and may be missing: it protects a running machine,
@@ -18,13 +18,13 @@ LINE_SIZE = 128
 
 
 class IdHighWater:
-    """The file for one cluster of a database."""
+    """The file that stores the high-water mark of one cluster's ledger id counter."""
 
     def __init__(self, database: str, root: str) -> None:
         self._path = f"{database}.ids-{quote(root, safe='')}"
 
     def read(self, instance_id: bytes) -> int:
-        """0 if nothing is known about this cluster."""
+        """Return the high-water mark of the id counter, or 0 if none is stored for this instance id."""
         try:
             with open(self._path, "rb", buffering=0) as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # never wait for a process that may be paused

@@ -1,29 +1,19 @@
-"""A tree of small records, and transactions over several of them: the generic part of a metadata store (spec
-streams §15.1, metadata §12.7).
+"""A ZooKeeper-like hierarchy of small records with transactions, on every store (spec streams §15.1, metadata §12.7).
 
-The other contracts speak of ledgers and bookies. What is built on ledgers (streams, sinks) keeps records of its own; it
-gets this one contract, on every store. The model is ZooKeeper's, because records that Java reads lie there: paths with
-slashes, a record at every step of a path, data and children side by side.
+Streams, sinks and brokers keep their own records here. It follows ZooKeeper's model because Java reads some of them.
 
-Theory of operation
-
-- **Paths** are absolute (`/messaging/orders`). A record is created below a record that exists; one with children cannot
-  be deleted. `/` is always there, and is no record.
-- **Transactions.** `commit` carries out operations one after the other, all or none. The versions that they expect are
-  its conditions. What one transaction may hold is said by `limits`, differently for each store; a larger one is
-  refused before anything is sent.
-- **Versions** belong to one life of a record: a new record at the same path may have a version again that an earlier
-  one had. `Node.stamp` never comes back.
-- **Listings.** `Listing.changes` counts creations and removals of children. So who knows two listings of one life of
-  the parent can tell whether a name that is in both was removed and created again meanwhile: then there were more
-  changes than names that differ.
-- **Unknown outcomes.** A commit without an answer is tried again. If that meets a refusal, the records are looked at:
-  if each is as the transaction would have left it, it counts as done. Equal records mean the same state, so it does
-  not matter whose doing it was; where it does matter, one of the records says whose it is (a ledger's id, the id of a
-  run). A transaction that only deletes leaves nothing to know it by, and who removes a record may own what it names:
-  its unknown outcome is reported, as `ServiceUnavailable` with `maybe_applied`.
-- **Members** are ephemeral records with a number: they end with the driver's session, and `Member.lost` says so.
-- Watches are level-triggered, as in all contracts (`metadata.api`).
+- **Paths** are absolute (`/messaging/orders`). A record needs an existing parent, and cannot be deleted while it has
+  children. `/` always exists, and is not a record.
+- **Transactions.** `commit` applies operations in order, atomically, on condition of their expected versions. A
+  transaction above the store's `limits` is refused before it is sent.
+- **Versions** may repeat after a record is deleted and recreated. `Node.write_id` never repeats.
+- **Listings.** `Listing.changes` counts creations and deletions of children. If it grew by more than the number of
+  names that differ between two listings, a child was deleted and recreated.
+- **Unknown outcomes.** A commit without a response is retried. If the retry is refused but every record has the data
+  that the transaction writes, it counts as applied. Where the author matters, one record must therefore identify it. A
+  transaction that only deletes leaves no such evidence, and raises `ServiceUnavailable` with `maybe_applied`.
+- **Ephemeral nodes** have sequence numbers, and end with the driver's session (`EphemeralNode.lost`).
+- **Watches** are level-triggered, as everywhere in `metadata.api`.
 """
 
 from __future__ import annotations
@@ -39,42 +29,40 @@ from ..errors import ConfigurationError, NoSuchRecord, RecordExists, RecordTooLa
 from .versions import ANY, Version
 
 MOST_PARTS = 99
-"""Of a path."""
+"""The most components in a path."""
 
 _REFUSED = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]")
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A record as it was read."""
+    """A record's data and version, as read from the store."""
 
     data: bytes
     version: Version
     stamp: int
-    """Which write this was: no other write of the store, at this path or elsewhere, before or later, has it, but for
-    those of the same transaction."""
+    """Identifies the transaction that last wrote the record. The store never uses it again, at any path."""
     session: int = 0
-    """The session it ends with; 0: none."""
+    """The session that owns an ephemeral record, or 0."""
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Listing:
-    """The children of a record."""
+    """The names of a record's children, with a counter that reveals changes between two listings."""
 
     names: tuple[str, ...]
-    """Ascending."""
+    """In ascending order."""
     changes: int
-    """How many children were created or removed so far in the life of the parent."""
+    """The number of creations and deletions of children since the parent was created."""
     life: int
-    """Which life of the parent: another one, after it was removed and created again, has another number. 0 before its
-    first child."""
+    """Identifies the parent, and changes if it is deleted and recreated. May be 0 before its first child."""
     stamp: int = field(default=0, compare=False)
     """Identifies the last change of the children, if the store records that."""
 
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """A new record. Fails with `RecordExists`, or `NoSuchRecord` without a parent."""
+    """An operation that creates a record. Fails with `RecordExists`, or `NoSuchRecord` without a parent."""
 
     path: str
     data: bytes = b""
@@ -82,7 +70,7 @@ class Create:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Replace the data. Fails with `RecordChanged`, `NoSuchRecord`."""
+    """An operation that replaces a record's data. Fails with `RecordChanged` or `NoSuchRecord`."""
 
     path: str
     data: bytes
@@ -91,7 +79,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Remove. Fails with `RecordChanged`, `NoSuchRecord`, `RecordNotEmpty`."""
+    """An operation that deletes a record. Fails with `RecordChanged`, `NoSuchRecord` or `RecordNotEmpty`."""
 
     path: str
     expected: Version = ANY
@@ -99,7 +87,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Change nothing. Fails with `RecordChanged`, `NoSuchRecord`."""
+    """An operation that only checks a record's version. Fails with `RecordChanged` or `NoSuchRecord`."""
 
     path: str
     expected: Version = ANY
@@ -113,28 +101,28 @@ Written = Mapping[str, Version]
 
 @dataclass(frozen=True, slots=True)
 class TransactionLimits:
-    """What one transaction may hold; None: no limit."""
+    """A store's limits on the size of one transaction. None means no limit."""
 
     operations: int | None = None
     bytes: int | None = None
     """All paths and data, and `overhead` bytes for each operation."""
     overhead: int = 0
     path_copies: int = 1
-    """How often a path counts."""
+    """How many times each path counts towards `bytes`."""
 
     def cost(self, operation: Operation) -> int:
-        """Bytes of one operation."""
+        """Return the bytes that an operation counts towards the limit."""
         data = operation.data if isinstance(operation, Create | Write) else b""
         return self.path_copies * len(operation.path.encode()) + len(data) + self.overhead
 
     def hold(self, operations: Sequence[Operation]) -> bool:
-        """Whether one transaction may be as large."""
+        """Return whether these operations fit into one transaction."""
         if self.operations is not None and len(operations) > self.operations:
             return False
         return self.bytes is None or sum(map(self.cost, operations)) <= self.bytes
 
     def check(self, operations: Sequence[Operation]) -> None:
-        """Raises `RecordTooLarge`."""
+        """Raise `RecordTooLarge` unless these operations fit into one transaction."""
         if not self.hold(operations):
             raise RecordTooLarge(
                 f"a transaction of {len(operations)} operations and {sum(map(self.cost, operations))} bytes (the first "
@@ -145,24 +133,27 @@ class TransactionLimits:
 
 
 class Member(Protocol):
-    """An ephemeral record of ours."""
+    """A handle on an ephemeral record that this driver created."""
 
     @property
     def path(self) -> str: ...
     @property
     def session(self) -> int:
-        """Id of the session it belongs to."""
+        """The id of the session that owns the record."""
 
     @property
     def lost(self) -> asyncio.Event:
-        """Set when the record is gone, or may be by our own clock: it never comes back."""
+        """An event that is set for good once the record is gone, or its session may have expired by the local clock."""
 
     async def leave(self) -> None:
-        """Remove it; one that is lost already is left alone. If that fails it goes later, with the session at last."""
+        """Delete the record, unless it is already lost. After a failure, it is deleted later or with its session."""
 
 
 class RecordTree(ABC):
-    """See the module. All calls raise `ServiceUnavailable`, and `ConfigurationError` for a bad path."""
+    """Reads, watches and atomically changes records by path.
+
+    All calls raise `ServiceUnavailable`, and `ConfigurationError` for an invalid path.
+    """
 
     limits: TransactionLimits
     cluster_parent = ""
@@ -170,52 +161,53 @@ class RecordTree(ABC):
 
     @abstractmethod
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:
-        """A record, or None. `fresh`: as the store has it now; else it may be older than what other clients see, but
-        never older than what this one has seen or done. None is always up to date.
+        """Read a record, or return None if it does not exist.
+
+        Unless `fresh`, a record may be stale, but never older than what this driver has seen. None is always current.
         """
 
     @abstractmethod
     async def get_many(self, paths: Sequence[str]) -> list[Node | None]:
-        """Several, not at one moment."""
+        """Read several records, with None for each missing one. The reads are not one snapshot."""
 
     @abstractmethod
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:
-        """The names of all children, always up to date; None if there is no such record."""
+        """List a record's current children, or return None if the record does not exist."""
 
     @abstractmethod
     def watch(self, path: str) -> AsyncGenerator[Node | None, None]:
-        """The record now, and after changes; None while there is none. Ends when the driver is closed."""
+        """Yield a record now and after each change, or None while it is missing, until the driver is closed."""
 
     @abstractmethod
     def watch_children(self, path: str) -> AsyncGenerator[Listing | None, None]:
-        """The children now, and after changes; None while there is no such record. Ends when the driver is closed."""
+        """Yield a record's children now and after each change, or None while it is missing, until the driver is
+        closed."""
 
     @abstractmethod
     async def commit(self, operations: Sequence[Operation]) -> Written:
-        """Carry out all or none. Raises the errors of the operation that failed, and `RecordTooLarge`."""
+        """Apply operations atomically. Raises the error of the operation that failed, or `RecordTooLarge`."""
 
     @abstractmethod
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
-        """A new ephemeral child of `directory`: `name(session)` and ten digits, which grow with each child.
+        """Create an ephemeral sequential child of `directory`, named `name(session)` plus a ten-digit number.
 
-        Of an attempt that failed, or whose caller was cancelled, nothing stays behind. Raises `NoSuchRecord` for the
-        directory, `SessionLost`.
+        A failed or cancelled call leaves no record. Raises `NoSuchRecord` for the directory, and `SessionLost`.
         """
 
     async def create(self, path: str, data: bytes = b"") -> Version:
-        """As `Create`."""
+        """Create a record and return its version. Raises `RecordExists`, or `NoSuchRecord` without a parent."""
         return (await self.commit((Create(path, data),)))[path]
 
     async def write(self, path: str, data: bytes, expected: Version = ANY) -> Version:
-        """As `Write`."""
+        """Replace a record's data and return its new version. Raises `RecordChanged` and `NoSuchRecord`."""
         return (await self.commit((Write(path, data, expected),)))[path]
 
     async def delete(self, path: str, expected: Version = ANY) -> None:
-        """As `Delete`."""
+        """Delete a record. Raises `RecordChanged`, `NoSuchRecord` and `RecordNotEmpty`."""
         await self.commit((Delete(path, expected),))
 
     async def make(self, path: str) -> None:
-        """Create a record without data and its parents, as far as they are missing."""
+        """Create an empty record and its ancestors, unless they exist."""
         while await self.get(path) is None:
             try:
                 await self.create(path)
@@ -226,12 +218,12 @@ class RecordTree(ABC):
 
 
 def parent_of(path: str) -> str:
-    """`/` of a path with one part."""
+    """Return the path of a record's parent, which is `/` at the top level."""
     return path.rpartition("/")[0] or "/"
 
 
 def check_path(path: str) -> str:
-    """The path. Raises `ConfigurationError` if no record could be there."""
+    """Return `path`, or raise `ConfigurationError` if it is not a valid record path."""
     parts = path.split("/")[1:]
     good = path.startswith("/") and len(parts) <= MOST_PARTS
     if not good or any(part in ("", ".", "..") for part in parts) or not _is_writable(path):
@@ -240,12 +232,12 @@ def check_path(path: str) -> str:
 
 
 def _is_writable(path: str) -> bool:
-    """No control characters, and nothing else that ZooKeeper refuses; it knows 16 bits of a character."""
+    """Return whether ZooKeeper accepts all characters of a path. It refuses controls, and anything above 16 bits."""
     return _REFUSED.search(path) is None
 
 
 def would_leave(operations: Sequence[Operation]) -> dict[str, bytes | None]:
-    """What lies at the paths after a transaction: data, or None for no record. What it only checks is not in it."""
+    """Return the data that a transaction leaves at each path that it changes, with None for a deleted record."""
     left: dict[str, bytes | None] = {}
     for operation in operations:
         if isinstance(operation, Create | Write):
@@ -256,9 +248,9 @@ def would_leave(operations: Sequence[Operation]) -> dict[str, bytes | None]:
 
 
 def recognised(operations: Sequence[Operation], found: Mapping[str, Node | None]) -> Written | None:
-    """Whether the records look as if the transaction was applied: the versions of those that it wrote, else None.
+    """Return the versions of the written records if `found` shows that a transaction was applied, otherwise None.
 
-    `found` has every path of `would_leave`. None also for a transaction that leaves no record behind to know it by.
+    `found` must have every path that the transaction changes. One that only deletes always gives None.
     """
     left = would_leave(operations)
     written: dict[str, Version] = {}
@@ -272,5 +264,5 @@ def recognised(operations: Sequence[Operation], found: Mapping[str, Node | None]
 
 
 def leaves_a_record(operations: Sequence[Operation]) -> bool:
-    """Whether a transaction writes anything by which it could be recognised."""
+    """Return whether a transaction writes a record, by which a retry can detect that it was applied."""
     return any(data is not None for data in would_leave(operations).values())

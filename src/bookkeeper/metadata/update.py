@@ -1,4 +1,4 @@
-"""The metadata update loop: change a ledger's record by compare-and-set until it sticks (spec client §7)."""
+"""Updates and removes a ledger's metadata by compare-and-set, retrying after conflicts (spec client §7)."""
 
 from __future__ import annotations
 
@@ -16,13 +16,11 @@ async def update_ledger(
     needs: Callable[[LedgerMetadata], bool],
     transform: Callable[[LedgerMetadata], LedgerMetadata],
 ) -> Versioned[LedgerMetadata]:
-    """Update a ledger's metadata by compare-and-set until `needs` returns False for it, and return it.
+    """Apply `transform` to a ledger's metadata by compare-and-set until `needs` returns False, and return the result.
 
-    Both functions are pure and run again on each attempt, on the record read again after another client changed it;
-    either may raise to give up (closing a ledger that was closed differently). There is no limit of attempts: a
-    conflict means that another client made progress. A caller with a copy that may change meanwhile installs the
-    result only if its version is greater than that of the copy. Raises what the store raises, except
-    `VersionConflict`.
+    Both functions must be pure, because they run again after each conflict. Either may raise to abort. Attempts are
+    unlimited, because a conflict means that another client made progress. A caller with a cached copy should install
+    the result only if its version is higher. Raises the store's errors, except `VersionConflict`.
     """
     while needs(current.value):
         changed = transform(current.value)
@@ -34,10 +32,10 @@ async def update_ledger(
 
 
 async def remove_ledger(store: LedgerStore, ledger_id: int, meant: Callable[[LedgerMetadata], bool]) -> bool:
-    """Remove a ledger's metadata at the version that `meant` accepts. Returns False if `meant` rejects it.
+    """Remove a ledger's metadata if the predicate `meant` accepts it. Returns False if it does not.
 
-    An id alone does not identify a ledger, because applications can choose ids. An absent ledger is a success, and
-    an unreadable record is removed unasked.
+    An id alone does not identify a ledger, because applications can choose ids. An absent ledger counts as removed, and
+    an unreadable record is removed without the check.
     """
     while True:
         try:

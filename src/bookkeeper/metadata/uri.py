@@ -1,4 +1,4 @@
-"""Where the metadata store is: `metadataServiceUri` (spec metadata §4.1).
+"""Parses `metadataServiceUri`, the address of the metadata store (spec metadata §4.1).
 
     <scheme>[+<manager>]://<host:port>[;<host:port>...]/<root path>[?key=value]
 
@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl
 from ..errors import ConfigurationError
 
 MANAGERS = ("flat", "hierarchical", "longhierarchical", "ms")
-"""Ledger managers a `zk` address may name; `null` and nothing mean: as the cluster's LAYOUT says."""
+"""The ledger managers that a `zk` URI may name. With `null` or none, the cluster's LAYOUT decides."""
 
 EXAMPLE = "zk+hierarchical://zk1:2181;zk2:2181/ledgers"
 ETCD_EXAMPLE = "etcd://etcd1:2379;etcd2:2379/ledgers"
@@ -42,7 +42,7 @@ _MANAGER_OF_CLASS = {
 
 @dataclass(frozen=True, slots=True)
 class ServiceUri:
-    """A parsed address."""
+    """A parsed metadata service URI."""
 
     text: str
     scheme: str
@@ -56,7 +56,7 @@ class ServiceUri:
 
     @property
     def connect_string(self) -> str:
-        """Hosts as ZooKeeper clients take them."""
+        """The hosts as a ZooKeeper connect string."""
         return ",".join(self.hosts)
 
     @property
@@ -69,7 +69,7 @@ class ServiceUri:
 
 
 def parse_service_uri(text: str) -> ServiceUri:
-    """Raises `ConfigurationError` that says what is wrong."""
+    """Parse a metadata service URI. Raises `ConfigurationError` with the cause and an example."""
 
     def wrong(what: str) -> ConfigurationError:
         return ConfigurationError(f"metadata service address {text!r}: {what}; an example is {example}")
@@ -110,7 +110,10 @@ class _Wrong(Protocol):
 
 
 def _from_pulsar(store: str, wrong: _Wrong) -> str:
-    """Pulsar takes the path as a chroot, ignores `zkLedgersRootPath`, and always uses the hierarchical layout."""
+    """Convert Pulsar's form of a ZooKeeper address to a `zk+hierarchical://` URI.
+
+    Pulsar takes the path as a chroot, ignores `zkLedgersRootPath`, and always uses the hierarchical layout.
+    """
     if store.lower().startswith(_OTHER_PULSAR_STORES):
         raise wrong(f"Pulsar's {store.partition(':')[0]} layout is not supported, only metadata-store:zk:HOST:PORT")
     servers, _, query = store.removeprefix("zk:").partition("?")  # ZooKeeper is also Pulsar's default
@@ -131,7 +134,7 @@ def _check_host(host: str, wrong: _Wrong) -> None:
 
 
 def _problem(uri: ServiceUri) -> str | None:
-    """What is wrong with an address that is well formed, by scheme."""
+    """Return why a well-formed URI is invalid for its scheme, or None if it is valid."""
     if uri.scheme == "zk" and uri.manager not in (None, *MANAGERS):
         return f"ledger manager {uri.manager!r} is not one of {', '.join(MANAGERS)}, null"
     if uri.scheme != "zk" and uri.manager is not None:
@@ -165,9 +168,9 @@ class UriSettings(Protocol):
 
 
 def configured_service_uri(settings: UriSettings) -> str:
-    """`metadataServiceUri`, or the address that the deprecated keys spell.
+    """Return `metadataServiceUri`, or build a URI from the deprecated `zkServers` and related settings.
 
-    Raises `ConfigurationError` if there is neither.
+    Raises `ConfigurationError` if neither is set.
     """
     if settings.metadataServiceUri:
         return settings.metadataServiceUri

@@ -1,4 +1,4 @@
-"""What tells two states of one record apart, in all contracts of the stores."""
+"""The type of record versions, which compare-and-set uses in every store."""
 
 from __future__ import annotations
 

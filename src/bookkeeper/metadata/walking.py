@@ -1,4 +1,4 @@
-"""All ledgers of a store, some at a time. Memory does not grow with their number."""
+"""Iterates over all ledgers in bounded memory, and runs calls with bounded concurrency."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 AT_ONCE = 100
-"""Records that are read side by side."""
+"""The number of ledgers whose metadata is read concurrently."""
 
 
 async def concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """The results, in order. The first failure cancels the other calls and is raised as it is, not in a group."""
+    """Run coroutines concurrently and return their results in order. The first failure cancels the others, and is
+    raised without an exception group."""
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]
@@ -29,7 +30,7 @@ async def concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 async def gather_bounded(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
-    """Like `concurrently`, for `call(item)` with at most `limit` calls in flight."""
+    """Run `call` for each item, with at most `limit` calls in flight, and return the results in order."""
     todo = list(items)
     remaining, results = enumerate(todo), {}
 
@@ -42,7 +43,7 @@ async def gather_bounded(call: Callable[[T], Awaitable[R]], items: Iterable[T], 
 
 
 async def batches(ledgers: LedgerStore, at_once: int) -> AsyncGenerator[list[int], None]:
-    """The ids of all ledgers, ascending, so many together. Raises `MetadataError`."""
+    """Yield the ids of all ledgers in ascending batches of `at_once`. Raises `MetadataError`."""
     batch: list[int] = []
     async with aclosing(ledgers.ranges()) as ranges:
         async for found in ranges:
@@ -56,7 +57,7 @@ async def batches(ledgers: LedgerStore, at_once: int) -> AsyncGenerator[list[int
 
 
 async def records(ledgers: LedgerStore) -> AsyncGenerator[tuple[int, LedgerMetadata | CorruptMetadata], None]:
-    """All records by id, or why one makes no sense; without those deleted meanwhile. Raises `MetadataError`."""
+    """Yield each ledger's id with its metadata or parse error, skipping deleted ones. Raises `MetadataError`."""
 
     async def read(ledger_id: int) -> LedgerMetadata | CorruptMetadata | None:
         try:

@@ -31,7 +31,10 @@ TOP_LEVEL = MAX_OPERATIONS - 2 * NESTED
 
 
 def tree_limits(layout: Keys) -> TransactionLimits:
-    """A tree operation writes up to two keys and their removal markers. The rest is left for conditions."""
+    """Return the size limits of a tree transaction on etcd.
+
+    Each operation writes up to two keys and their removal markers. The rest of a request is left for conditions.
+    """
     return TransactionLimits(10_000, MAX_REQUEST_BYTES - 128 * 1024, 4 * len(layout.scope) + 80, path_copies=2)
 
 
@@ -49,7 +52,7 @@ class Commit:
         self.writes: Writes = {}
 
     def add(self, tx: SnapshotTransaction) -> bool:
-        """Include a transaction. False if it must wait for the next batch; the first one is always included."""
+        """Add a transaction to the batch, or return False if it must wait for the next. The first always fits."""
         layout = self._layout
         markers = {layout.removal_marker(key) for key, new in tx.writes.items() if new is None and layout.in_tree(key)}
         leases = {value.lease for value in tx.writes.values() if value and value.lease}
@@ -71,7 +74,10 @@ class Commit:
         return True
 
     def _overlaps(self, tx: SnapshotTransaction) -> bool:
-        """A batch has one revision, so it cannot give a record two versions. Only child counters are shared."""
+        """Return whether a transaction touches keys that the batch already writes, other than child counters.
+
+        A batch has one revision, so it cannot give a record two versions.
+        """
         return (
             bool(self._cleared or tx.cleared)
             or any(key in self.writes and not self._layout.is_counter(key) for key in chain(tx.reads, tx.writes))
@@ -79,7 +85,8 @@ class Commit:
         )
 
     def request(self, revision: int, fence: bytes) -> Fields:
-        """The request for a snapshot at `revision`. It fails once the key `fence` exists. Raises `RecordTooLarge`."""
+        """Build the etcd transaction, conditional on the snapshot at `revision` and on the absence of the key `fence`.
+        Raises `RecordTooLarge`."""
         operations: list[Fields] = [
             *({"put": {"key": key, "value": new.data, "lease": new.lease}} for key, new in self.writes.items() if new),
             *({"put": {"key": key}} for key in self._markers),
@@ -112,7 +119,7 @@ class Commit:
 
 
 def cover(spans: Iterable[Span], count: int) -> list[Span]:
-    """At most `count` ranges that contain all of `spans`, split where neighbouring keys have the least in common."""
+    """Merge key ranges into at most `count` that cover them all, split where neighbours have the least in common."""
     ordered = sorted(spans)
     if len(ordered) <= count:
         return ordered

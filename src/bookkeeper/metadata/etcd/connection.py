@@ -43,7 +43,10 @@ class QuotaExceeded(StoreRefused):
 
 
 class Connection:
-    """Calls raise `MetadataError`. A failed call moves the connection to the next member; retrying is up to callers."""
+    """A gRPC connection to one member of an etcd cluster.
+
+    Calls raise `MetadataError`. A failed call moves the connection to the next member, and the caller retries.
+    """
 
     def __init__(self, hosts: Sequence[str], runtime: Runtime, conf: Mapping[str, Any], timeout: float) -> None:
         self._hosts = hosts
@@ -87,7 +90,7 @@ class Connection:
         write: bool = False,
         timeout: float | None = None,
     ) -> T:
-        """Open a call and pass it to `use`."""
+        """Open a gRPC stream, run `use` on it, and translate its errors to `MetadataError`."""
         headers = {"hasleader": "true"}  # a member without a leader fails the call instead of waiting
         if method is not AUTHENTICATE and (token := await self._authenticate()):
             headers["token"] = token
@@ -104,7 +107,7 @@ class Connection:
                     return await use(stream)
             finally:
                 if channel is not self._channel:
-                    channel.close()  # it may have connected after it was given up
+                    channel.close()  # it may have connected after the fail-over
 
         task = self._tasks.spawn(run(), name=method.path)
         try:
@@ -161,7 +164,10 @@ class Connection:
         return self._token
 
     def _refusal(self, error: GRPCError, host: str, write: bool) -> MetadataError | None:
-        """The error for a response that another member would give too. etcd's API identifies errors by their text."""
+        """Translate an error that every etcd member would return, or return None if fail-over may help.
+
+        etcd's API identifies errors only by their text.
+        """
         text = f"etcd at {host}: {error.message}"
         if "database space exceeded" in text:
             remedy = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
@@ -193,11 +199,11 @@ class Connection:
 
 
 class _StaleToken(ServiceUnavailable):
-    """The next call logs in again."""
+    """The authentication token has expired. The next call logs in again."""
 
 
 class _AuthenticationOff(ServiceUnavailable):
-    """The server does not use passwords."""
+    """The etcd server has authentication disabled."""
 
 
 def _tls(conf: Mapping[str, Any]) -> TlsContext | None:

@@ -21,7 +21,7 @@ RETRY_TIMEOUTS = 3
 
 
 class EtcdDriver(RecordDriver):
-    """See `metadata.api.MetadataDriver`. `conf` holds the `etcd*` settings."""
+    """The metadata driver for etcd. `conf` holds the `etcd*` settings."""
 
     ids: EtcdIds
 

@@ -1,4 +1,4 @@
-"""Ledger ids on etcd (spec metadata §12.5).
+"""Allocates ledger ids on etcd (spec metadata §12.5).
 
 Java derives ids from the write counts (etcd's `version`) of 128 bucket keys. A write count cannot be set, so that
 scheme cannot skip ahead after a restore. This driver counts upwards from 2^32 instead, which Java's bucket 0 would
@@ -61,7 +61,7 @@ def _counter(kvs: Sequence[Any]) -> _Counter:
 
 
 class EtcdIds(LedgerIds):
-    """Component `ids`. Concurrent allocations share a request."""
+    """Allocates ledger ids from the counter in etcd. Concurrent allocations share a request."""
 
     def __init__(self, link: StoreClient, store: EtcdStore, on_restore: Callable[[], Awaitable[None]]) -> None:
         super().__init__(link, on_restore)
@@ -113,7 +113,7 @@ class EtcdIds(LedgerIds):
         return _counter(await self._read("idgen/")).value
 
     async def skip(self, issued: int, held: Sequence[int]) -> None:
-        """One attempt of `RestoreStore.skip_ids`."""
+        """Make one attempt to advance the ledger id counter to an unused block, after a restore."""
         counter = _counter(await self._read("idgen/"))
         highest = max(issued, counter.value, self._issued.get(self._link.pin.instance_id, 0))
         step = (unused_block(highest, held, self._link.runtime.wall_ms()) << BLOCK_BITS) - counter.value
@@ -121,7 +121,8 @@ class EtcdIds(LedgerIds):
         await self._update("idgen/", {"base": b"%d" % (counter.base + step)}, unchanged)
 
     async def skip_buckets(self, used: Sequence[int]) -> None:
-        """Advance Java's buckets past the ids in `used`, as far as `BUCKET_REACH` allows."""
+        """Advance the counters from which Java clients allocate ids past the ids in `used`, by at most
+        `BUCKET_REACH`."""
         versions = await self._bucket_versions()
         targets: dict[str, int] = {}
         out_of_reach = 0
@@ -146,13 +147,13 @@ class EtcdIds(LedgerIds):
         return {"key": start, "range_end": end}
 
     async def _read(self, directory: str) -> Any:
-        """The keys of a directory. Raises `ClusterMismatch`."""
+        """Read all etcd keys below a directory. Raises `ClusterMismatch`."""
         _, (instance, found) = await self._store.read([{"key": self._store.layout.instance_id}, self._range(directory)])
         self._link.pin.check(instance.kvs[0].value.decode() if instance.kvs else None)
         return found.kvs
 
     async def _update(self, directory: str, puts: dict[str, bytes], *conditions: Fields) -> Any:
-        """Write keys of a directory in the pinned cluster, and return all its keys."""
+        """Write keys below a directory if the cluster is still the pinned one, and return all of its keys."""
         layout, pinned = self._store.layout, self._link.pin.instance_id
         same_cluster = has_revision(layout.instance_id, 0)
         if pinned is not None:
@@ -167,7 +168,7 @@ class EtcdIds(LedgerIds):
 
 
 class EtcdRestores(Restores):
-    """Component `restores`, with etcd's id counter."""
+    """Implements `RestoreStore` with etcd's ledger id counter."""
 
     id_warning: str | None = (
         "after a restore, Java clients on etcd can be given the ids of deleted or lost ledgers: if you have Java "

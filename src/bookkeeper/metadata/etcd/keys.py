@@ -1,4 +1,4 @@
-"""Where records are stored in etcd (spec metadata §6.1, §12.5). No I/O."""
+"""Maps records to etcd keys (spec metadata §6.1, §12.5). No I/O."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def prefixed(prefix: bytes) -> Span:
 
 
 class Keys:
-    """The keys of one cluster."""
+    """Converts between one cluster's records and its etcd keys."""
 
     def __init__(self, scope: str) -> None:
         self.scope = scope.encode()
@@ -60,7 +60,7 @@ class Keys:
         return self._prefixes[topic] + (_RENAMED.get(key, key) if topic is Topic.CLUSTER else key).encode()
 
     def decode(self, topic: Topic, stored: bytes) -> str:
-        """The record key of a listed etcd key. Raises `CorruptMetadata`."""
+        """Convert an etcd key to its record's key. Raises `CorruptMetadata` for a foreign key."""
         name = stored[len(self._prefixes[topic]) :]
         try:
             key = ledger_key(int(name.replace(b"-", b""), 16)) if topic in _BY_LEDGER else name.decode()
@@ -78,11 +78,12 @@ class Keys:
         )
 
     def ledger_prefixes(self) -> list[bytes]:
-        """Of the topics whose keys end in a ledger id."""
+        """Return the key prefixes of the tables whose keys end in a ledger id."""
         return [self._prefixes[topic] for topic in _BY_LEDGER]
 
     def all_of(self, topic: Topic) -> list[Span]:
-        """What clearing a topic deletes. It is never the whole scope, which may contain another cluster's scope."""
+        """Return the key ranges to delete for clearing a table. They never span the scope, which may contain
+        another."""
         if topic is not Topic.CLUSTER:
             return [self.span(topic)]
         values = [self.encode(topic, key) for key in (INSTANCE_ID, LAYOUT, HEALTH_CHECK_DISABLED)]
@@ -90,7 +91,8 @@ class Keys:
         return [*map(single, (*values, *self.markers)), *map(prefixed, directories)]
 
     def watched(self, topic: Topic, key: str | None) -> list[Span]:
-        """What a subscription covers. A child counter of the tree stands for the children and their parent."""
+        """Return the key ranges to watch for a subscription. A child counter stands for the children and their
+        parent."""
         if key is None:
             return [self.span(topic)]
         stored = self.encode(topic, key)
@@ -106,5 +108,6 @@ class Keys:
         return stored.endswith(b"/") and self.in_tree(stored)
 
     def removal_marker(self, stored: bytes) -> bytes:
-        """The key that is rewritten whenever this tree key or one of its siblings is deleted."""
+        """Return the key that is rewritten whenever this tree key or a sibling is deleted, so that ranges detect
+        that."""
         return self.below(f"removals/{zlib.crc32(stored.rpartition(b'/')[0]) % REMOVAL_MARKERS:03x}")

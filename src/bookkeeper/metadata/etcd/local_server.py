@@ -20,9 +20,9 @@ _READY = b"ready to serve client requests"
 
 
 class LocalEtcd:
-    """One member, on `port` for clients and the next port for peers. `flags` override the default options.
+    """A single-member etcd server process, with clients on `port` and peers on the next port.
 
-    The directory remembers its port, because stream namespaces store the address.
+    `flags` override the default options. The directory remembers its port, because stream namespaces store the address.
     """
 
     def __init__(self, directory: str | Path, port: int = 0, *, flags: Sequence[str] = ()) -> None:
@@ -50,7 +50,7 @@ class LocalEtcd:
         return self.process is not None and self.process.poll() is None
 
     def command(self) -> list[str]:
-        """The command line. Raises `ConfigurationError` if etcd is not installed."""
+        """Return the server's command line. Raises `ConfigurationError` if etcd is not installed."""
         program = shutil.which("etcd")
         if program is None:
             raise ConfigurationError("etcd is not on PATH; install it, for example with `apt install etcd-server`")
@@ -67,7 +67,8 @@ class LocalEtcd:
         ]
 
     async def start(self) -> str:
-        """Start and wait until it serves; returns `uri`. Raises `ConfigurationError`, `ServiceUnavailable`."""
+        """Start the server, wait until it serves, and return its URI. Raises `ConfigurationError`,
+        `ServiceUnavailable`."""
         offset = self._spawn(self.command())
         deadline = asyncio.get_running_loop().time() + START_SECONDS
         try:
@@ -81,7 +82,7 @@ class LocalEtcd:
         return self.uri
 
     def _spawn(self, command: list[str]) -> int:
-        """Returns the log offset at which this run starts."""
+        """Start the server process, and return the offset in its log at which this run's output begins."""
         self.directory.mkdir(parents=True, exist_ok=True)
         # Inherited ETCD_* variables could open other ports or join another cluster.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}

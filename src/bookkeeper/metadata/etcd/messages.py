@@ -70,10 +70,10 @@ AUTHENTICATE = _method("Auth/Authenticate", "AuthenticateRequest", "Authenticate
 
 
 def has_revision(key: bytes, revision: int) -> Fields:
-    """The condition that a key was last written at `revision`; 0 means that it does not exist."""
+    """Return an etcd condition that a key was last written at `revision`, or for 0 that it does not exist."""
     return {"result": EQUAL, "target": MOD_REVISION, "key": key, "mod_revision": revision}
 
 
 def unwritten_since(start: bytes, end: bytes, revision: int) -> Fields:
-    """The condition that no key in a range is newer than `revision`. It does not notice deletions."""
+    """Return an etcd condition that no key in a range is newer than `revision`. It does not detect deletions."""
     return {"result": LESS, "target": MOD_REVISION, "key": start, "range_end": end, "mod_revision": revision + 1}

@@ -35,7 +35,7 @@ from .windows import IdWindows
 T = TypeVar("T")
 
 BATCH = MAX_OPERATIONS - 4
-"""Transactions; the rest is for the instance id and the fence."""
+"""The most transactions in a batch. The remaining operations are for the instance id and the fence."""
 
 CONFLICT_ATTEMPTS = 12
 CONFLICT_BACKOFF = Backoff(first=0.005, longest=2.0, jitter=(0.0, 1.0))
@@ -64,14 +64,14 @@ class _Call:
 
 @dataclass(slots=True)
 class _Queue:
-    """Holds one entry for each waiting caller."""
+    """The transactions that wait for the next batch, and whether a task is processing them."""
 
     calls: deque[_Call] = field(default_factory=deque)
     served: bool = False
 
 
 class EtcdStore(RecordStore):
-    """See `records.store.RecordStore`."""
+    """Implements `RecordStore` on etcd, with batched optimistic transactions and leases as sessions."""
 
     page_size = 2_000
 
@@ -164,7 +164,7 @@ class EtcdStore(RecordStore):
         queue.served = False
 
     async def _run_batch(self, batch: list[_Call]) -> list[_Call]:
-        """Returns the calls that must wait for the next batch."""
+        """Run a batch of transactions on one snapshot and commit it. Returns those deferred to the next batch."""
         await self._settle()
         snapshot = Snapshot(self._topic_revisions)
         for call in batch:  # a dry run, to learn what to read first
@@ -180,7 +180,8 @@ class EtcdStore(RecordStore):
         return deferred
 
     def _plan(self, batch: list[_Call], snapshot: Snapshot) -> tuple[Commit, list[_Call], list[_Call]] | None:
-        """Run the batch, and complete the calls that write nothing. None if more must be loaded."""
+        """Run a batch on the snapshot, and complete its read-only calls. Returns the commit with its included and
+        deferred calls, or None if the snapshot lacks data."""
         commit, loaded = Commit(self.layout), True
         included: list[_Call] = []
         deferred: list[_Call] = []
@@ -241,7 +242,7 @@ class EtcdStore(RecordStore):
     # --- reads ---
 
     async def _load(self, snapshot: Snapshot) -> None:
-        """Read everything that is wanted, in as many requests as it takes, all at one revision."""
+        """Load all keys and ranges that the transactions asked for into the snapshot, at one revision."""
         instance = self.layout.instance_id
         scans = deque((span, keys_only, scan) for (span, keys_only), scan in snapshot.scans.items() if scan.missing)
         while snapshot.wanted or scans or not snapshot.revision:
@@ -297,5 +298,5 @@ def _value(kv: Any) -> Value:
 
 
 def copy_of(error: Exception) -> Exception:
-    """An error for one of several callers, each of which may update `maybe_applied`."""
+    """Copy an error for one of several callers, because each may update its `maybe_applied`."""
     return copy(error) if isinstance(error, MetadataError) else error

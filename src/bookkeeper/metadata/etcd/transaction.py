@@ -17,22 +17,22 @@ from ..records.store import END, PERMANENT, SCAN_LIMIT, Record, Topic, Transacti
 from .keys import Keys, Span
 
 PREFETCHED_KEYS = 100
-"""Per range."""
+"""The number of keys that are prefetched from each range."""
 
 UNKNOWN_TIME = -1
 """etcd does not record when a key was created."""
 
 
 class NotLoaded(Exception):
-    """The snapshot lacks something, which is now listed as wanted."""
+    """A transaction read a key that the snapshot lacks. It must run again after the key is loaded."""
 
 
 class PendingVersion(int):
-    """Stands for the revision of the commit, and is greater than every version in the snapshot."""
+    """A placeholder for the revision of the coming commit. It is greater than every version in the snapshot."""
 
 
 def with_revision(result: Any, revision: int) -> Any:
-    """A transaction's result with the real version of what it wrote."""
+    """Replace each `PendingVersion` in a transaction's result with the revision of the commit."""
     if isinstance(result, dict):
         return {key: with_revision(value, revision) for key, value in result.items()}
     return revision if isinstance(result, PendingVersion) else result
@@ -50,7 +50,7 @@ Writes = dict[bytes, Value | None]
 
 @dataclass(slots=True)
 class Scan:
-    """The first keys of a range."""
+    """The state of a paged read of a key range: how many keys are wanted, and those loaded so far."""
 
     wanted: int = 0
     found: list[tuple[bytes, Value]] = field(default_factory=list)
@@ -66,7 +66,7 @@ class Scan:
 
 @dataclass(slots=True)
 class Snapshot:
-    """The part of one etcd revision that has been read so far."""
+    """The keys and ranges of one etcd revision that have been loaded so far."""
 
     topic_revisions: dict[Topic, tuple[tuple[int, int], Version]]
     """Outlives the snapshot: each topic's last observed state, and the revision at which it was first observed."""
@@ -84,7 +84,8 @@ class Snapshot:
 
 
 class SnapshotTransaction(Transaction):
-    """One run of one transaction. `earlier` holds the writes of the transactions before it in its batch."""
+    """Runs one transaction against a snapshot, and collects its reads and writes. `earlier` holds the writes of the
+    preceding transactions in its batch."""
 
     def __init__(self, layout: Keys, snapshot: Snapshot, earlier: Writes) -> None:
         self._layout = layout

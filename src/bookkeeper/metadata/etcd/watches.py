@@ -32,7 +32,7 @@ _ALWAYS: tuple[Interest, ...] = ((Topic.AVAILABLE, None), (Topic.READ_ONLY, None
 
 
 class Watches:
-    """All watches of a driver, on one gRPC stream."""
+    """Multiplexes all of a driver's etcd watches on one gRPC stream."""
 
     def __init__(
         self, connection: Connection, layout: Keys, runtime: Runtime, publish: Callable[[Changes], None]
@@ -52,7 +52,7 @@ class Watches:
             self._wake.set()
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Keep the watch stream open until cancelled, and restart it with backoff after a failure."""
         pauses = Pauses(BACKOFF)
         while True:
             started = self._runtime.now()

@@ -19,7 +19,7 @@ ID_LIMIT = 1 << 63
 
 
 class IdWindows:
-    """What earlier pages of one topic have shown."""
+    """Estimates the density of a table's ledger ids from earlier pages, to bound the key range of the next page."""
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
@@ -30,7 +30,7 @@ class IdWindows:
         return start.startswith(self._prefix)
 
     def end(self, start: bytes, end: bytes, limit: int, short_windows: int) -> bytes:
-        """The end of the next window for `limit` keys from `start` up to `end`."""
+        """Return the end key for a page that should find `limit` keys from `start`. It is at most `end`."""
         first = self._first if start == self._prefix else self._id(start)
         if self._spacing is None or first is None:
             return end
@@ -41,13 +41,13 @@ class IdWindows:
         return end if first + width >= ID_LIMIT else min(end, b"%s%04x-%012x" % (self._prefix, high, low))
 
     def note_page(self, keys: Sequence[bytes]) -> None:
-        """The limit ended a response with these keys."""
+        """Update the estimated spacing of ids from the keys of a full page."""
         low, high = self._id(keys[0]), self._id(keys[-1])
         if low is not None and high is not None:
             self._spacing = max(1, (high - low) // max(1, len(keys) - 1))
 
     def note_scan(self, start: bytes, first: bytes | None, *, complete: bool) -> None:
-        """A scan from `start` has found `first` first. A topic that it has read completely needs no windows."""
+        """Remember the lowest id that a scan of the whole table found. If it was complete, stop bounding pages."""
         if start == self._prefix:
             self._first = (first and self._id(first)) or self._first
             self._spacing = None if complete else self._spacing

@@ -1,1 +1,1 @@
-"""Everything that is stored in the metadata store, as bytes (spec metadata §2, §3, §4.3, §7.3, §8, §9.1)."""
+"""Encodes and parses the values in the metadata store (spec metadata §2, §3, §4.3, §7.3, §8, §9.1)."""

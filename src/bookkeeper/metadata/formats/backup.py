@@ -38,7 +38,7 @@ class _Signature(_Line):
 
 
 class Header(_Line):
-    """The first line."""
+    """The first line of a backup: its format version, cluster, time and ledger layout."""
 
     kind: Literal["bookkeeper-metadata-backup"] = "bookkeeper-metadata-backup"
     version: int = VERSION
@@ -48,7 +48,7 @@ class Header(_Line):
 
 
 class Cluster(_Line):
-    """The id counter and the cluster-wide switches."""
+    """The line of a backup with the ledger id counter and the cluster-wide settings."""
 
     kind: Literal["cluster"] = "cluster"
     next_id: LedgerId
@@ -60,7 +60,7 @@ class Cluster(_Line):
 
 
 class Ledger(_Line):
-    """Ledger metadata in its stored format."""
+    """A line of a backup with one ledger's metadata, in its stored format."""
 
     kind: Literal["ledger"] = "ledger"
     id: LedgerId
@@ -69,7 +69,7 @@ class Ledger(_Line):
 
 
 class Cookie(_Line):
-    """A bookie's cookie."""
+    """A line of a backup with one bookie's cookie."""
 
     kind: Literal["cookie"] = "cookie"
     bookie: str
@@ -77,7 +77,7 @@ class Cookie(_Line):
 
 
 class Mark(_Line):
-    """An under-replication mark."""
+    """A line of a backup with one ledger's under-replication mark."""
 
     kind: Literal["mark"] = "mark"
     id: LedgerId
@@ -85,7 +85,7 @@ class Mark(_Line):
 
 
 class TreeNode(_Line):
-    """A persistent record of a stream namespace."""
+    """A line of a backup with one persistent record of a stream namespace."""
 
     kind: Literal["node"] = "node"
     namespace: str
@@ -95,7 +95,7 @@ class TreeNode(_Line):
 
 
 class End(_Line):
-    """The last line: the SHA-256 of all earlier lines."""
+    """The last line of a backup, with the SHA-256 of all earlier lines."""
 
     kind: Literal["end"] = "end"
     sha256: str
@@ -109,7 +109,7 @@ _BODY: TypeAdapter[Line] = TypeAdapter(
 
 
 class BackupWriter:
-    """Encodes lines and passes them to `write`."""
+    """Encodes the lines of a backup, passes them to `write`, and ends the file with their checksum."""
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
         self._write = write
@@ -125,7 +125,7 @@ class BackupWriter:
 
 
 def parse_header(text: bytes) -> Header:
-    """Raises `BackupError`."""
+    """Parse the first line of a backup. Raises `BackupError` if the file is not a backup of a known version."""
     if text.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         raise BackupError("the file is UTF-16, but a backup is UTF-8; convert it back or use the original")
     if text.startswith(b"\x1f\x8b"):
@@ -140,7 +140,7 @@ def parse_header(text: bytes) -> Header:
 
 
 def parse_backup(lines: Iterable[bytes]) -> Iterator[Line]:
-    """Every line from `Header` to `End`. The file is intact only if the iteration ends without `BackupError`.
+    """Yield the parsed lines of a backup. It is intact only if the iteration ends without `BackupError`.
 
     Line endings, blank lines and a byte order mark do not affect the checksum.
     """

@@ -1,8 +1,8 @@
-r"""Cookies: which bookie a set of directories belongs to (spec metadata §8).
+r"""Encodes and verifies cookies, which bind directories to a bookie and a cluster (spec metadata §8).
 
-The same text lies in the metadata store under the bookie id, and in the file `current/VERSION` of every journal,
-ledger and index directory. A bookie starts only if all of them agree with its configuration: so that a bookie with a
-lost disk, with another bookie's disk, or of another cluster does not answer for data it does not have.
+The same text is in the metadata store under the bookie id, and in the file `current/VERSION` of every journal,
+ledger and index directory. A bookie starts only if all of them agree with its configuration. So a bookie with a
+lost disk, with another bookie's disk, or from another cluster never reports entries as missing that it should have.
 
     <layout version, decimal> LF body
 
@@ -14,8 +14,7 @@ lost disk, with another bookie's disk, or of another cluster does not answer for
 Journal directories are joined by `,`. Ledger and index directories are `<count> TAB name TAB name ...`, the
 configured names in configured order. Layouts 1 and 2 (before 4.1) have no body and need an upgrade by the old tools.
 
-The decisions at start (§8.4) are pure here: `decide_start` and `decide_data_integrity_start` turn what was found
-into what to do.
+`decide_start` and `decide_data_integrity_start` make the startup decisions of §8.4, without I/O.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _MOVED = "If a directory has moved with its data, run `bookkeeper shell repair-c
 
 @dataclass(frozen=True, slots=True)
 class Cookie:
-    """One cookie. Directory fields hold the texts of the format, as equality is equality of these texts."""
+    """A bookie's cookie. Directory lists keep their stored text, because cookies are compared by that text."""
 
     bookie_id: str
     journal_dir: str
@@ -52,7 +51,7 @@ class Cookie:
     ledger_dirs: str
     """Count and names, separated by TAB."""
     index_dirs: str | None = None
-    """Like `ledger_dirs`; None: the index lies in the ledger directories."""
+    """Like `ledger_dirs`, or None if the index is in the ledger directories."""
     instance_id: str | None = None
     """The cluster's instance id; None if the cluster has none."""
     layout_version: int = CURRENT_LAYOUT_VERSION
@@ -67,7 +66,7 @@ class Cookie:
         index_dirs: Sequence[str] | None = None,
         instance_id: str | None = None,
     ) -> Self:
-        """The cookie of a configuration, directories as configured (without `current`)."""
+        """Build the cookie for a bookie's configured directories, which are given without `current`."""
         return cls(
             bookie_id,
             ",".join(journal_dirs),
@@ -80,7 +79,7 @@ class Cookie:
         return decode_directories(self.ledger_dirs)
 
     def index_dir_names(self) -> tuple[str, ...]:
-        """The index directories; the ledger directories if there are none of their own."""
+        """Return the index directories, which default to the ledger directories."""
         return decode_directories(self.index_dirs or self.ledger_dirs)
 
 
@@ -95,7 +94,7 @@ def decode_directories(text: str) -> tuple[str, ...]:
 
 
 def encode_cookie(cookie: Cookie) -> bytes:
-    """The cookie's bytes; always in the current layout."""
+    """Encode a cookie, always in the current layout version."""
     values: Values = {
         "bookieHost": cookie.bookie_id,
         "journalDir": cookie.journal_dir,
@@ -109,7 +108,7 @@ def encode_cookie(cookie: Cookie) -> bytes:
 
 
 def parse_cookie(data: bytes) -> Cookie:
-    """The cookie in `data`; one of layout 1 or 2 has empty fields. Raises `CorruptMetadata`."""
+    """Parse a cookie. One of layout version 1 or 2 has empty fields. Raises `CorruptMetadata`."""
     first, _, body = data.partition(b"\n")
     version_text = first.decode("latin-1").strip()
     if not _VERSION.fullmatch(version_text):
@@ -141,7 +140,7 @@ def _parse_lines(body: bytes) -> Cookie:
 
 
 def verify(master: Cookie, other: Cookie, *, superset: bool = False) -> None:
-    """Check a stored cookie against that of the configuration (§8.3).
+    """Check that the stored cookie `other` matches `master`, the cookie of the configuration (§8.3).
 
     With `superset` the configuration may have more ledger and index directories, in any order.
     Raises `InvalidCookieError` saying which field differs.
@@ -218,23 +217,23 @@ def _covers(what: str, configured: Sequence[str], stored: Sequence[str]) -> None
         )
 
 
-# --- the decision at start (§8.4) ------------------------------------------------------------------
+# --- startup decisions (§8.4) ---
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryFacts:
-    """What a bookie found in one of its directories."""
+    """The cookie that a starting bookie found in one directory, and whether the directory is empty."""
 
     path: str
     """The configured name, without `current`."""
     cookie: Cookie | None
-    """From `current/VERSION`; None only if that file does not exist: any other failure to read it stops the start."""
+    """From `current/VERSION`, or None if that file does not exist. Any other read error stops the start."""
     empty: bool
-    """Whether `current` holds nothing, the cookie aside, if there is one."""
+    """Whether `current` holds nothing besides the cookie."""
 
 
 class StartAction(Enum):
-    """What a bookie has to do about its cookies before it may serve."""
+    """The action that a starting bookie must take on its cookies before it may serve."""
 
     NOTHING = "nothing"
     NEW_BOOKIE = "new bookie"
@@ -248,7 +247,7 @@ class StartAction(Enum):
 
 @dataclass(frozen=True, slots=True)
 class StartDecision:
-    """The action, the cookie to write, and the version of the store's cookie that it replaces."""
+    """The result of the startup cookie check: the action, the cookie to write, and the stored version to replace."""
 
     action: StartAction
     cookie: Cookie
@@ -275,10 +274,9 @@ def decide_start(
 ) -> StartDecision:
     """Decide how a bookie starts, given the cookies in the store and in its directories.
 
-    `stored` are those found in the store under any of the ids this bookie may have had (IP address, host name,
-    advertised address); as the id is part of the cookie, one under another id ends the start. With `fixed_places` the
-    storage finds ledgers by the places of directories in their lists, so that these must not change (`verify_places`).
-    Raises `InvalidCookieError` when the bookie must not start.
+    `stored` has the store's cookies under every id that this bookie may have had (IP address, host name, advertised
+    address). One under another id prevents the start. `fixed_places` means that the storage finds ledgers by the
+    positions of directories in their lists, which must then not change. Raises `InvalidCookieError`.
     """
     for found in stored:
         verify(master, found.value, superset=allow_expansion)
@@ -323,10 +321,10 @@ def decide_data_integrity_start(
     *,
     stamp_missing: bool = False,
 ) -> StartDecision:
-    """As `decide_start`, for `dataIntegrityChecking`: lost or changed directories may be accepted and repaired.
+    """Decide how a bookie starts with `dataIntegrityChecking`, which can accept and repair lost directories.
 
-    Here cookies must be equal in all fields, the layout version included. A cookie of another bookie or another cluster
-    is never replaced: what it stands for is no loss of this bookie.
+    Cookies must be equal in all fields, including the layout version. A cookie of another bookie or cluster is never
+    replaced, because it does not indicate lost data. Raises `InvalidCookieError`.
     """
     if master.instance_id is None:
         raise InvalidCookieError("dataIntegrityChecking needs a cluster with an instance id")

@@ -1,4 +1,4 @@
-r"""The LAYOUT value: which factory lays out the ledgers of a cluster (spec metadata §4.3).
+r"""Encodes and parses the LAYOUT record, which names a cluster's ledger manager (spec metadata §4.3).
 
 | layout version | text |
 |---|---|
@@ -22,16 +22,16 @@ MS = "org.apache.bookkeeper.meta.MSLedgerManagerFactory"
 ETCD = "org.apache.bookkeeper.metadata.etcd.EtcdLedgerManagerFactory"
 
 DEFAULT = LedgerLayout(HIERARCHICAL, 1)
-"""What a new ZooKeeper cluster gets."""
+"""The layout of a new ZooKeeper cluster."""
 
 
 def encode_layout(layout: LedgerLayout) -> bytes:
-    """The stored bytes."""
+    """Encode a ledger layout as the text of the LAYOUT record."""
     return f"{layout.layout_version}\n{layout.factory_class}:{layout.manager_version}".encode()
 
 
 def parse_layout(data: bytes) -> LedgerLayout:
-    """Raises `CorruptMetadata`; also for a layout version other than 1 and 2."""
+    """Parse the LAYOUT record. Raises `CorruptMetadata`, also for a layout version other than 1 and 2."""
     try:
         lines = data.decode().split("\n")
         version = int(lines[0])

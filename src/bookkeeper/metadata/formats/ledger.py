@@ -1,4 +1,4 @@
-r"""Ledger metadata as stored bytes: three format versions behind one header (spec metadata §2).
+r"""Serializes and parses ledger metadata, in three format versions with a common header (spec metadata §2).
 
     "BookieMetadataFormatVersion" TAB <version> LF body
 
@@ -29,7 +29,7 @@ from .schema import Values
 MAGIC = b"BookieMetadataFormatVersion\t"
 
 _MAX_VERSION_BYTES = 10
-"""The version's LF must be among this many bytes behind the magic."""
+"""The line feed after the version must be within this many bytes of the magic."""
 
 _MAX_SIZE_VARINT = 5
 
@@ -42,7 +42,7 @@ _LINE_END = re.compile(r"\r\n|\r|\n")
 
 
 def serialize(metadata: LedgerMetadata) -> bytes:
-    """The stored bytes of a record, in its own format version.
+    """Serialize ledger metadata in its own format version.
 
     Raises `SerializationError` for an unknown version, or versions 2 and 3 without digest and password.
     """
@@ -62,7 +62,7 @@ def serialize(metadata: LedgerMetadata) -> bytes:
 
 
 def parse(data: bytes, ledger_id: int, store_ctime: int | None = None) -> LedgerMetadata:
-    """The record in `data`. `store_ctime` is the creation time (ms) that the store knows, if it does.
+    """Parse stored ledger metadata. `store_ctime` is the store's creation time of the record, in ms, if it has one.
 
     Raises `CorruptMetadata`.
     """

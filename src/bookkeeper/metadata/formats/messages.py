@@ -1,7 +1,6 @@
-"""The message types of everything BookKeeper stores as protocol buffers (spec metadata §3).
+"""The protobuf message types that BookKeeper stores in the metadata store (spec metadata §3).
 
-The tables below are the format: number, name, type. Which of them are stored as text and which as binary is decided by
-the modules that use them.
+The modules that use a type decide whether it is stored as text or binary.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The little of protocol buffers (proto2) that stored metadata uses, as data.
+"""Describes the subset of protobuf (proto2) schemas that stored metadata uses.
 
-A message is a plain dict from field name to value, in which a repeated field is a list and a nested message a dict; its
-type is a `MessageType` with its `Field`s. A field that is absent from the dict is unset. `wire` gives the binary form,
-`text` the text form; the message types themselves are in `messages`.
+A message is a dict from field name to value, without its unset fields. A repeated field is a list, and a nested message
+a dict. `wire` and `text` implement the two encodings, and `messages` defines the types.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ Values = dict[str, Any]
 
 
 class Kind(Enum):
-    """The type of a field."""
+    """The protobuf type of a field."""
 
     INT32 = 32
     INT64 = 64
@@ -31,7 +30,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """One field of a message type."""
+    """The number, name, type and label of one protobuf field."""
 
     number: int
     name: str
@@ -45,7 +44,7 @@ class Field:
 
 
 class MessageType:
-    """A message type. Fields are kept in number order, which is the order of writing."""
+    """A protobuf message type. Its fields are sorted by number, the order in which they are written."""
 
     def __init__(self, name: str, *fields: Field) -> None:
         self.name = name
@@ -56,14 +55,14 @@ class MessageType:
         assert len(self.by_number) == len(self.by_name) == len(fields)
 
     def store(self, values: Values, field: Field, value: Any) -> None:
-        """Put a decoded value into a message under construction; the last one of a singular field counts."""
+        """Add a decoded value to a message: append it to a repeated field, or replace a singular one."""
         if field.repeated:
             values.setdefault(field.name, []).append(value)
         else:
             values[field.name] = value
 
     def check_complete(self, values: Values) -> Values:
-        """Raises `CorruptMetadata` if a required field is unset."""
+        """Return the message, or raise `CorruptMetadata` if a required field is unset."""
         for required in self._required:
             if required not in values:
                 raise CorruptMetadata(f"{self.name}.{required} is missing")

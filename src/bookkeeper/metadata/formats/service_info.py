@@ -1,7 +1,7 @@
-"""What a bookie publishes about itself, as stored bytes (spec metadata §7.3).
+"""Encodes and parses the service info in a bookie's registration (spec metadata §7.3).
 
 `BookieServiceInfoFormat` in binary form, not length-delimited: endpoints are field 6, properties field 7. Bookies
-before 4.11 and the Java etcd driver store nothing: then the one endpoint is read off a bookie id of the form
+before 4.11 and the Java etcd driver store nothing: the only endpoint is then derived from a bookie id of the form
 `host:port`.
 """
 
@@ -19,7 +19,7 @@ BOOKIE_RPC = "bookie-rpc"
 
 
 def encode_service_info(info: BookieServiceInfo) -> bytes:
-    """The stored bytes."""
+    """Encode a bookie's endpoints and properties for its registration."""
     values: Values = {
         "endpoints": [
             {
@@ -38,9 +38,9 @@ def encode_service_info(info: BookieServiceInfo) -> bytes:
 
 
 def parse_service_info(data: bytes, bookie_id: BookieId) -> BookieServiceInfo:
-    """What the bookie published; empty data means what its id says.
+    """Parse a bookie's registration. For empty data, derive the address from the bookie id.
 
-    Raises `CorruptMetadata` for damaged data, `NoSuchBookie` for an id without data that is not `host:port`.
+    Raises `CorruptMetadata` for damaged data, and `NoSuchBookie` if there is none and the id is not `host:port`.
     """
     if not data:
         return legacy_service_info(bookie_id)
@@ -65,7 +65,7 @@ def parse_service_info(data: bytes, bookie_id: BookieId) -> BookieServiceInfo:
 
 
 def legacy_service_info(bookie_id: BookieId) -> BookieServiceInfo:
-    """The one endpoint that an id `host:port` stands for. Raises `NoSuchBookie` for other ids."""
+    """Build the service info for a bookie id of the form `host:port`. Raises `NoSuchBookie` for other ids."""
     host, _, rest = bookie_id.partition(":")
     port = rest.split(":")[0]
     if not host or not port.isdecimal() or int(port) > 65535:

@@ -1,4 +1,4 @@
-r"""The text form of a `schema.Message` (spec metadata §2.7).
+r"""Prints and parses protobuf's text format (spec metadata §2.7).
 
 Written: one field per line, `name: value` LF, two spaces of indentation per level, fields in number order;
 `name {` LF, fields, `}` LF for a nested message; enums by identifier; strings and bytes in double quotes, with `\b \t
@@ -18,7 +18,7 @@ keeps the last value. Anything else is `CorruptMetadata`.
 The protobuf library's `text_format` is not used: it escapes `\b` and `\f` differently from Java, and does not read all
 of this grammar.
 
-Parsing goes through a neutral tree, a list of (name, value), which then is fitted to the message type.
+Parsing first builds an untyped list of (name, value), and then converts that to the message type.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _ESCAPED = [_SHORT_ESCAPES.get(o) or (chr(o) if 0x20 <= o <= 0x7E else f"\\{o:03
 
 
 def print_message(message: MessageType, values: Values, *, indent: str = "") -> str:
-    """The text form, ending in LF (or empty)."""
+    """Return a message in protobuf's text format, one field per line."""
     lines = []
     for field in message.fields:
         if field.name not in values:
@@ -74,7 +74,7 @@ def _scalar_text(field: Field, value: Any) -> str:
 
 
 class Word(str):
-    """An identifier or number, as written."""
+    """An unquoted token of the text format: an identifier or a number."""
 
     __slots__ = ()
 
@@ -97,7 +97,7 @@ _CLOSING = {"{": "}", "<": ">"}
 
 
 class _Tokens:
-    """The tokens of a text, one ahead."""
+    """A tokenizer for protobuf's text format, with one token of lookahead."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -107,7 +107,7 @@ class _Tokens:
         self.next()
 
     def next(self) -> bytes:
-        """Step to the next token; returns the one just left."""
+        """Consume the current token and return it."""
         left = self.text
         match = _TOKEN.match(self._data, self._offset)
         if match is None or match.lastgroup is None:
@@ -118,7 +118,7 @@ class _Tokens:
         return left
 
     def accept(self, *marks: str) -> str | None:
-        """Step over the token if it is one of these marks, and return it."""
+        """Consume and return the current token if it is one of these punctuation marks."""
         if self.kind == "mark" and self.text.decode() in marks:
             return self.next().decode()
         return None
@@ -128,7 +128,7 @@ class _Tokens:
 
 
 def parse_tree(data: bytes) -> list[tuple[str, Node]]:
-    """The fields of a text, in order, lists spread out. Raises `CorruptMetadata`."""
+    """Parse text without a schema into (name, value) pairs, one per list element. Raises `CorruptMetadata`."""
     tokens = _Tokens(data)
     fields = _parse_fields(tokens, closing=None, depth=0)
     assert tokens.kind == "end"
@@ -206,7 +206,7 @@ def _unescape_one(match: re.Match[bytes]) -> bytes:
 
 
 def parse_message(message: MessageType, data: bytes) -> Values:
-    """The message that a text describes. Raises `CorruptMetadata`."""
+    """Parse a message from protobuf's text format. Raises `CorruptMetadata`."""
     return _fit(message, parse_tree(data))
 
 

@@ -1,4 +1,4 @@
-r"""Values of under-replication and auditor election, as stored bytes (spec metadata §9.1).
+r"""Encodes and parses the stored values of under-replication and the auditor election (spec metadata §9.1).
 
 | value | form |
 |---|---|
@@ -43,7 +43,7 @@ _SECONDS = re.compile(rb"-?[0-9]{1,10}")
 
 
 def check_layout(data: bytes) -> None:
-    """Raises `UnderreplicationIncompatible` unless this is the layout we know."""
+    """Raise `UnderreplicationIncompatible` unless the stored under-replication layout is BASIC version 1."""
     try:
         found = text_format.parse_message(REREPLICATION_LAYOUT, data)
     except CorruptMetadata as error:
@@ -98,6 +98,6 @@ def encode_check_time(kind: CheckKind, ms: int) -> bytes:
 
 
 def parse_check_time(kind: CheckKind, data: bytes) -> int:
-    """Milliseconds; -1 if unset."""
+    """Parse the time of the last periodic check, in epoch milliseconds. Returns -1 if it is unset."""
     message = _CHECKS[kind]
     return int(wire_format.decode(message, data).get(message.fields[0].name, -1))

@@ -1,4 +1,4 @@
-"""The binary form of a `schema.MessageType`, written and parsed by the protobuf library.
+"""Encodes and decodes protobuf's binary format for a `schema.MessageType`, using the protobuf library.
 
 Fields are written in number order. Unknown fields and unknown enum numbers are skipped. The library is imported on
 first use, to keep the start of commands fast.
@@ -16,7 +16,7 @@ from .schema import Field, Kind, MessageType, Values
 
 
 def encode(message: MessageType, values: Values) -> bytes:
-    """The binary form of a message. Raises `SerializationError` for a value that its field cannot hold."""
+    """Encode a message in protobuf's binary format. Raises `SerializationError` for a value that does not fit."""
     try:
         data: bytes = _message_class(message)(**values).SerializeToString()
     except ValueError as error:
@@ -25,7 +25,7 @@ def encode(message: MessageType, values: Values) -> bytes:
 
 
 def decode(message: MessageType, data: bytes) -> Values:
-    """The message in all of `data`. Raises `CorruptMetadata`."""
+    """Decode a message from protobuf's binary format. Raises `CorruptMetadata`."""
     try:
         return _values(message, _message_class(message).FromString(data))
     except _decode_errors() as error:
@@ -59,7 +59,10 @@ def _value(field: Field, value: Any) -> Any:
 
 @cache
 def _message_class(message: MessageType) -> Any:
-    """Required fields are declared optional, because `check_complete` reports them by name."""
+    """Build the protobuf class for a message type.
+
+    Required fields are declared optional, so that `check_complete` can report them by name.
+    """
     messages: dict[str, list[FieldSpec]] = {}
     enums: dict[str, Mapping[str, int]] = {}
     pending = [(message.name, message)]

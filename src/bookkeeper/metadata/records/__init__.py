@@ -1,6 +1,4 @@
-"""Metadata drivers over a store of small records with transactions (in memory, an SQLite file, or etcd).
+"""Implements the metadata driver once for all transactional key-value stores: memory, SQLite and etcd.
 
-Such a store offers one thing, atomic
-transactions over named records (`store.py`), and everything that BookKeeper means by ledgers, registration, cookies,
-locks and election is written once, on top of it.
+Such a store only has to provide atomic transactions and sessions (`store.py`).
 """

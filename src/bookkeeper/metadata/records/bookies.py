@@ -1,4 +1,4 @@
-"""Registration, discovery and cookies."""
+"""Bookie registration, discovery and cookies on a transactional record store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TOPICS = {Mode.WRITABLE: Topic.AVAILABLE, Mode.READ_ONLY: Topic.READ_ONLY}
 
 
 class Registration:
-    """Component `registration` (see `metadata.api.BookieRegistry`)."""
+    """Registers bookies as ephemeral records (implements `BookieRegistry`)."""
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
@@ -34,9 +34,9 @@ class Registration:
         self._claimed: dict[tuple[Topic, str], Holding] = {}
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
-        """Register, waiting up to a session timeout for an earlier session of the same bookie to end.
+        """Register a bookie, waiting up to a session timeout for its earlier session to end.
 
-        Read-only registration removes the writable one in the same step. Raises `AlreadyRegistered`, `SessionLost`.
+        A read-only registration atomically removes the writable one. Raises `AlreadyRegistered` and `SessionLost`.
         """
         data = encode_service_info(info)
         taken = False
@@ -68,7 +68,8 @@ class Registration:
             ) from None
 
     async def _follow_instance(self) -> None:
-        """Registrations end with their cluster: clients of another cluster must not be sent to these bookies."""
+        """Withdraw the registrations when the instance id changes, so that another cluster's clients do not use
+        them."""
 
         def look(tx: Transaction) -> tuple[Version, Record | None]:
             record = tx.get(Topic.CLUSTER, INSTANCE_ID)
@@ -94,12 +95,10 @@ class Registration:
         return None
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
-        """Absent: success."""
         topic = _TOPICS[mode]
         await self._link.change("registration.unregister", lambda tx: tx.delete(topic, bookie_id))
 
     async def is_registered(self, bookie_id: BookieId) -> bool:
-        """In either mode."""
 
         def look(tx: Transaction) -> bool:
             return any(tx.get(topic, bookie_id) is not None for topic in _TOPICS.values())
@@ -111,7 +110,7 @@ class Registration:
 
 
 def _register(tx: Transaction, bookie_id: BookieId, mode: Mode, data: bytes, session: int) -> bool:
-    """False if another session holds the id."""
+    """Store a bookie's registration within a transaction. Returns False if another session holds the id."""
     held = [tx.get(topic, bookie_id) for topic in _TOPICS.values()]
     if any(record is not None and record.session != session for record in held):
         return False
@@ -124,26 +123,25 @@ def _register(tx: Transaction, bookie_id: BookieId, mode: Mode, data: bytes, ses
 
 
 class Discovery:
-    """Component `discovery` (see `metadata.api.BookieDirectory`)."""
+    """Lists registered bookies and caches their service info (implements `BookieDirectory`)."""
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
         self._known: dict[str, BookieServiceInfo] = {}
         self._epoch = 0
-        """Grows with each change of registrations, so that a reading that a change overtook is not kept."""
+        """Counts changes of registrations, so that a read that raced with one is not cached."""
         link.hub.listen(self._forget_changed)
 
     async def list(self, mode: Mode) -> Versioned[frozenset[BookieId]]:
         return _versioned(await self._link.read("discovery.list", lambda tx: _listed(tx, _TOPICS[mode])))
 
     async def list_all(self) -> Versioned[frozenset[BookieId]]:
-        """Every bookie that has a cookie."""
         return _versioned(await self._link.read("discovery.list_all", lambda tx: _listed(tx, Topic.COOKIES)))
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
-        """What the bookie published, from memory until its registration changes.
+        """Return a bookie's service info, which is cached until its registration changes.
 
-        Raises `NoSuchBookie`, `CorruptMetadata`.
+        Raises `NoSuchBookie` and `CorruptMetadata`.
         """
         known = self._known.get(bookie_id)
         if known is not None:
@@ -177,7 +175,7 @@ class Discovery:
 
 
 def _listed(tx: Transaction, topic: Topic) -> tuple[Version, list[str]]:
-    """As `_list`, of a cluster that must be there."""
+    """Return a table's revision and keys. Raises `NotInitialized` if there is no cluster."""
     if tx.get(Topic.CLUSTER, INSTANCE_ID) is None:
         raise NotInitialized("there is no cluster at this address: `bookkeeper shell initnewcluster` makes one")
     return _list(tx, topic)
@@ -196,17 +194,16 @@ def _registered(tx: Transaction, bookie_id: BookieId) -> Record | None:
 
 
 class Cookies:
-    """Component `cookies` (see `metadata.api.CookieStore`).
+    """Stores bookies' cookies (implements `CookieStore`).
 
-    A change whose outcome is unknown is not tried again: two processes with the same configuration have the same
-    cookie, so an equal cookie is no proof that it is ours.
+    A write with an unknown outcome is not retried. Two processes with the same configuration have the same cookie, so
+    finding an equal one does not prove that this write succeeded.
     """
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
 
     async def create(self, bookie_id: BookieId, data: bytes) -> Version:
-        """Raises `CookieExists`."""
 
         def create(tx: Transaction) -> Version:
             if tx.get(Topic.COOKIES, bookie_id) is not None:
@@ -216,12 +213,10 @@ class Cookies:
         return await self._link.change("cookies.create", create, repeat=False)
 
     async def read(self, bookie_id: BookieId) -> Versioned[bytes]:
-        """Raises `CookieNotFound`."""
         record = await self._link.read("cookies.read", lambda tx: _cookie(tx, bookie_id, ANY))
         return Versioned(record.data, record.version)
 
     async def write(self, bookie_id: BookieId, data: bytes, expected: Version) -> Version:
-        """Raises `CookieNotFound`, `CookieConflict`."""
 
         def write(tx: Transaction) -> Version:
             _cookie(tx, bookie_id, expected)
@@ -230,7 +225,6 @@ class Cookies:
         return await self._link.change("cookies.write", write, repeat=False)
 
     async def remove(self, bookie_id: BookieId, expected: Version) -> None:
-        """Raises `CookieNotFound`, `CookieConflict`."""
 
         def remove(tx: Transaction) -> None:
             _cookie(tx, bookie_id, expected)

@@ -1,7 +1,7 @@
-"""Who waits for which change.
+"""Wakes the tasks that wait for changes of records.
 
-News of changes are hints: a waiter that is woken reads again and compares. So a subscription is one bit, and nothing
-is lost or queued, however slow the waiter.
+Notifications are only hints: a woken task rereads and compares. A subscription is therefore a single flag, and nothing
+is lost or queued however slow the task is.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class HubClosed(Exception):
 
 
 class ChangeSubscription:
-    """Waits for changes of one record, or with key None of any in a topic. Use as a context manager."""
+    """A context manager that waits for changes of given records. The key None stands for a whole table."""
 
     def __init__(self, hub: ChangeHub, keys: tuple[tuple[Topic, str | None], ...]) -> None:
         self._hub = hub
@@ -33,7 +33,7 @@ class ChangeSubscription:
         self._hub.check_open()
 
     def clear(self) -> None:
-        """Forget changes so far; call it *before* reading what they may concern."""
+        """Reset the change flag. Call this *before* reading the records, so that no change is missed."""
         self.event.clear()
         self._hub.check_open()
 
@@ -48,7 +48,7 @@ class ChangeSubscription:
 
 
 class ChangeHub:
-    """All subscriptions of a driver."""
+    """Dispatches change notifications to a driver's subscriptions and listeners."""
 
     def __init__(self, on_interest: Callable[[Topic, str | None, bool], None] = lambda *_: None) -> None:
         self._on_interest = on_interest
@@ -61,7 +61,7 @@ class ChangeHub:
         return ChangeSubscription(self, keys)
 
     def listen(self, listener: Callable[[Changes], None]) -> Unsubscribe:
-        """Call `listener` with all changes, before waiters are woken."""
+        """Register a listener, which receives all changes before subscribers are woken."""
         token = object()
         self._listeners[token] = listener
         return lambda: self._listeners.pop(token, None) and None
@@ -76,7 +76,7 @@ class ChangeHub:
             self.wake(change)
 
     def wake(self, change: Change) -> None:
-        """Those who wait for this change."""
+        """Wake the subscribers of a changed record and those of its table."""
         topic, key = change
         for wanted in ((topic, key), (topic, None)):
             for subscription in self._subscriptions.get(wanted, ()):
@@ -107,10 +107,10 @@ class ChangeHub:
             raise HubClosed
 
     def close(self) -> None:
-        """Wake all that wait, to tell them that it is over."""
+        """Wake all subscribers, which then raise `HubClosed`."""
         self.closed = True
         self._wake_all()
 
     def __len__(self) -> int:
-        """Subscriptions in force."""
+        """Return the number of active subscriptions."""
         return sum(map(len, self._subscriptions.values()))

@@ -1,4 +1,4 @@
-"""The cluster as a whole: layout, initialise, format, nuke, switches."""
+"""Cluster-wide operations on a record store: the layout, initialisation, format, nuke and flags."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ T = TypeVar("T")
 
 LAYOUT = "LAYOUT"
 HEALTH_CHECK_DISABLED = "disableHealthCheck"
-"""Keys in topic CLUSTER; their values are those of the ZooKeeper nodes of the same name."""
+"""Keys in the table CLUSTER. Their values are those of the ZooKeeper nodes of the same name."""
 
 
 class Layouts:
-    """Component `layout` (see `metadata.api.LayoutStore`)."""
+    """Stores and checks the cluster's LAYOUT record (implements `LayoutStore`)."""
 
     def __init__(self, link: StoreClient, own: LedgerLayout) -> None:
         self._link = link
@@ -32,7 +32,6 @@ class Layouts:
         return None if record is None else parse_layout(record.data)
 
     async def create(self, layout: LedgerLayout) -> None:
-        """Raises `LayoutExists`."""
 
         def create(tx: Transaction) -> None:
             if tx.get(Topic.CLUSTER, LAYOUT) is not None:
@@ -45,14 +44,14 @@ class Layouts:
         await self._link.change("layout.delete", lambda tx: tx.delete(Topic.CLUSTER, LAYOUT))
 
     async def check(self) -> None:
-        """Raises `LayoutMismatch` if the cluster was laid out by something else."""
+        """Raise `LayoutMismatch` if the cluster's stored layout is not the one that this driver supports."""
         found = await self.read()
         if found is not None and found != self.own:
             raise LayoutMismatch(f"the cluster has layout {found}; this release supports {self.own}")
 
 
 class Admin:
-    """Component `admin` (see `metadata.api.ClusterAdmin`)."""
+    """Initialises, formats and deletes a cluster's metadata (implements `ClusterAdmin`)."""
 
     def __init__(self, link: StoreClient, own: LedgerLayout) -> None:
         self._link = link
@@ -62,7 +61,7 @@ class Admin:
         return await self.instance_id() is not None
 
     async def instance_id(self) -> str | None:
-        """None before `init_new_cluster`."""
+        """Return the cluster's instance id, or None before it is initialised."""
         return await self._link.read("admin.instance_id", instance_of, any_cluster=True)
 
     async def _replace(self, name: str, transaction: Callable[[Transaction], T]) -> T:
@@ -74,7 +73,6 @@ class Admin:
         return result
 
     async def init_new_cluster(self) -> bool:
-        """False if it exists."""
         instance_id = self._link.runtime.uuid()
         created = await self._link.change("admin.init", self._init(instance_id), any_cluster=True)
         if created:
@@ -85,7 +83,7 @@ class Admin:
         def init(tx: Transaction) -> bool:
             found = tx.get(Topic.CLUSTER, INSTANCE_ID)
             if found is not None:
-                # Our own, if an earlier attempt was applied without an answer.
+                # It is ours if an earlier attempt was applied and its response was lost.
                 return found.data == instance_id.encode()
             tx.put(Topic.CLUSTER, INSTANCE_ID, instance_id.encode())
             tx.put(Topic.CLUSTER, LAYOUT, self._layout)
@@ -94,11 +92,11 @@ class Admin:
         return init
 
     async def prepare_format(self) -> bool:
-        """True if there is old data."""
         return await self.exists()
 
     async def format(self) -> None:
-        """Remove ledgers, cookies, marks and locks; new instance id and id counter. Registrations and switches stay."""
+        """Delete all ledgers, cookies, under-replication marks and locks, and reset the instance id and the id counter.
+        Registrations and flags stay."""
         instance_id = self._link.runtime.uuid().encode()
 
         def format_(tx: Transaction) -> None:
@@ -111,7 +109,7 @@ class Admin:
         await self._replace("admin.format", format_)
 
     async def nuke(self) -> bool:
-        """Remove everything. False if bookies are registered."""
+        """Delete all of the cluster's records. Returns False and changes nothing if bookies are registered."""
 
         def nuke(tx: Transaction) -> bool:
             if tx.keys(Topic.AVAILABLE) or tx.keys(Topic.READ_ONLY):
@@ -124,7 +122,7 @@ class Admin:
 
 
 class ClusterFlags:
-    """Component `flags` (see `metadata.api.ClusterFlags`)."""
+    """Stores whether clients' bookie health checks are enabled (implements `metadata.api.ClusterFlags`)."""
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
@@ -133,7 +131,6 @@ class ClusterFlags:
         return await self._link.read("flags.read", lambda tx: tx.get(Topic.CLUSTER, HEALTH_CHECK_DISABLED) is None)
 
     async def set_health_check(self, enabled: bool) -> None:
-        """Idempotent."""
 
         def switch(tx: Transaction) -> None:
             if enabled:

@@ -1,4 +1,4 @@
-"""The metadata driver over a record store: one session, and the components that share it."""
+"""Assembles a metadata driver from a record store, a session and the components that share it."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ UNLIMITED = TransactionLimits()
 
 
 class RecordDriver:
-    """See `metadata.api.MetadataDriver`.
+    """Implements `MetadataDriver` on a transactional record store.
 
-    `factory` names the store in the cluster's layout; `retry_ms` bounds how long one call looks for an answer (default:
-    the session timeout); `owner` is what locks say about their holder (default: the host name); `limits` is what one
-    transaction of the tree may hold.
+    - `factory`: the store's name in the cluster's layout.
+    - `retry_ms`: how long one call is retried. Default: the session timeout.
+    - `owner`: the holder that locks name. Default: the host name.
+    - `limits`: the size limits of a `tree` transaction.
     """
 
     def __init__(
@@ -95,9 +96,8 @@ class RecordDriver:
             raise
 
     async def close(self) -> None:
-        """End the session: its records vanish, waiting calls fail, watches end. Idempotent."""
         self._opened = False
-        async with AsyncExitStack() as parts:  # each is closed, whatever becomes of the others
+        async with AsyncExitStack() as parts:  # close each part even if another fails
             parts.push_async_callback(self._link.store.close)
             parts.push_async_callback(self._link.session.close)
             parts.push_async_callback(self._link.close)
@@ -108,7 +108,7 @@ class RecordDriver:
         return self._link.session.add_listener(callback)
 
     async def is_available(self) -> bool:
-        """Whether the store answers now."""
+        """Return whether the store responds to a request now."""
         if not self._opened:
             return False
         try:
@@ -119,4 +119,4 @@ class RecordDriver:
 
 
 def _nothing(tx: Transaction) -> None:
-    """A transaction that only shows that the store answers."""
+    """Do nothing. Running this transaction shows that the store responds."""

@@ -1,4 +1,4 @@
-"""Ledger records and ledger ids."""
+"""Ledger metadata and ledger id allocation on a transactional record store."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from .store_client import StoreClient
 log = logging.getLogger(__name__)
 
 ID_COUNTER = "idgen"
-"""Key of the next ledger id, decimal, in topic CLUSTER."""
+"""The key of the next ledger id, in decimal, in the table CLUSTER."""
 
 TOKEN_VERSION = 3
 """First metadata format version that has a creation token."""
 
 
 def ledger_key(ledger_id: int) -> str:
-    """The key of a ledger's records: 19 digits, so that keys order as ids."""
+    """Return a ledger's key: its id in 19 digits, so that keys sort like ids."""
     return f"{ledger_id:019d}"
 
 
@@ -35,7 +35,7 @@ def _parse(ledger_id: int, record: Record) -> LedgerMetadata:
 
 
 class Ledgers:
-    """Component `ledgers` (see `metadata.api.LedgerStore`)."""
+    """Stores ledger metadata (implements `LedgerStore`)."""
 
     def __init__(self, link: StoreClient, before_recovery: Callable[[int], Awaitable[None]]) -> None:
         self._before_recovery = before_recovery
@@ -76,7 +76,6 @@ class Ledgers:
         return Versioned(_parse(ledger_id, record), record.version)
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
-        """Replace a ledger's metadata by compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
         if metadata.state is LedgerState.IN_RECOVERY:
             await self._before_recovery(ledger_id)
         key, data = ledger_key(ledger_id), ledger_serde.serialize(metadata)
@@ -95,7 +94,6 @@ class Ledgers:
         return Versioned(metadata, await self._link.change("ledgers.write", write, resolve=ours))
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
-        """Remove a ledger's metadata, if it exists. Raises `VersionConflict`."""
         key = ledger_key(ledger_id)
 
         def remove(tx: Transaction) -> None:
@@ -126,7 +124,7 @@ class Ledgers:
                 yield Versioned(metadata, version)
 
     async def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:  # noqa: ARG002
-        """All ids in pages, ascending."""
+        """Yield all ledger ids in ascending pages."""
         after = ""
         while True:
             page = await self._link.read("ledgers.ranges", partial(_ids_after, after, self._link.store.page_size))
@@ -149,13 +147,13 @@ def check_version(tx: Transaction, ledger_id: int, key: str, expected: Version) 
 
 
 def next_id_of(tx: Transaction) -> int:
-    """The value of the id counter."""
+    """Read the ledger id counter within a transaction."""
     record = tx.get(Topic.CLUSTER, ID_COUNTER)
     return int(record.data) if record is not None else 0
 
 
 class LedgerIds:
-    """Component `ids`: a counter. `on_restore` moves it on when it is found below its high-water mark."""
+    """Allocates ledger ids from a counter. Calls `on_restore` to advance it if it is below its high-water mark."""
 
     def __init__(self, link: StoreClient, on_restore: Callable[[], Awaitable[None]]) -> None:
         self._link = link

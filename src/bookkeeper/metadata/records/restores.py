@@ -15,7 +15,7 @@ from .store_client import INSTANCE_ID, StoreClient, instance_of
 
 
 class Restores:
-    """Component `restores`."""
+    """Exports and imports ledgers, and resets the instance id and the id counter (implements `RestoreStore`)."""
 
     directory = "/.restore"
     id_warning: str | None = None

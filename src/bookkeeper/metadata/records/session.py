@@ -1,16 +1,13 @@
-"""Keeping the driver's one session alive, and saying so when it is not (spec metadata §12.3).
+"""Keeps the driver's session alive, and reports its suspension and loss (spec metadata §12.3).
 
-Theory of operation
+The session is renewed every third of its timeout. Three things can go wrong:
 
-The session is renewed at a third of its timeout. Three things can happen to it, and each is told in one place:
-
-- a renewal fails: SUSPENDED. The session may well survive.
-- a whole timeout passes since the last renewal that succeeded was *sent*: by our own clock another process may now
-  hold what we hold, so locks and leadership are flagged lost. Registrations are not: a store outage must not take
-  bookies down. If the session turns out to have survived, the records of what was flagged are removed: their owners
-  gave them up.
-- the store says that the session has ended: LOST, reported exactly once, in the order session listeners, lost
-  registration, locks and leadership. Then a new session is started; its owners re-create their records.
+- A renewal fails. Listeners receive SUSPENDED, and the session may survive.
+- A whole timeout passes after the last successful renewal was *sent*. Another process may now hold our locks and
+  leadership, so they are flagged as lost, and deleted if the session has survived. Registrations are kept, because an
+  outage of the store must not stop bookies.
+- The store reports that the session has ended. LOST is reported once: to session listeners, then registrations, then
+  locks and leadership. A new session is started, and the owners recreate their records.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ RELEASE_BATCH = 50
 
 
 class Holding:
-    """A record we hold by our session: a lock or a vote."""
+    """An ephemeral record that the driver's session owns, such as a lock or a vote."""
 
     def __init__(self, topic: Topic, key: str, session: int) -> None:
         self.topic = topic
@@ -44,18 +41,18 @@ class Holding:
         """Set when the record is, or by our own clock may be, another session's."""
 
     def is_ours(self, tx: Transaction) -> bool:
-        """Whether the record is there and still of the session it was created in."""
+        """Return whether the record still exists and belongs to the session that created it."""
         record = tx.get(self.topic, self.key)
         return record is not None and record.session == self.session
 
     def remove(self, tx: Transaction) -> None:
-        """Remove the record if it is ours."""
+        """Delete the record if this session still owns it."""
         if self.is_ours(tx):
             tx.delete(self.topic, self.key)
 
 
 class SessionKeeper:
-    """The session of a driver."""
+    """Starts and renews a driver's session, and flags its ephemeral records as lost when it expires."""
 
     def __init__(self, store: RecordStore, runtime: Runtime, *, timeout: float) -> None:
         self._store = store
@@ -74,8 +71,8 @@ class SessionKeeper:
         self._unwanted: list[Holding] = []
         """Given up, or flagged lost by our own clock: to be removed if the session has survived."""
         self.taking = asyncio.Lock()
-        """Held while a record of our session is created or given up: so that what an attempt without an answer left
-        behind is not confused with what another call of ours took."""
+        """Held while an ephemeral record is created or cleaned up. Otherwise the leftover of an attempt without a
+        response could be confused with a record that another call created."""
         self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
         self._registration_listeners: dict[object, Callable[[], None]] = {}
 
@@ -84,7 +81,7 @@ class SessionKeeper:
         self._scope.spawn(self._keep(), name="keep")
 
     async def close(self) -> None:
-        """End the session, as far as the store can be reached."""
+        """Stop renewing, and end the session if the store can be reached."""
         await self._scope.close()
         self._cancel_expiry()
         session, self._current = self._current, 0
@@ -100,7 +97,7 @@ class SessionKeeper:
                 log.warning("cannot close the metadata session; it will expire: %s", error)
 
     async def live(self) -> int:
-        """The id of the session; waits while a new one is being started. Raises `ServiceUnavailable`."""
+        """Return the session id, waiting while a new session is being started. Raises `ServiceUnavailable`."""
         try:
             async with asyncio.timeout(self.timeout):
                 await self._started.wait()
@@ -112,11 +109,11 @@ class SessionKeeper:
 
     @property
     def current(self) -> int:
-        """The id of the session; 0 while there is none."""
+        """The current session id, or 0 without a session."""
         return self._current
 
     def hold(self, holding: Holding) -> None:
-        """Tell `holding` when the session is lost. Raises `SessionLost` if it is lost already."""
+        """Track an ephemeral record, to flag it when the session is lost. Raises `SessionLost` if it already is."""
         if holding.session != self._current:
             holding.lost.set()
             raise SessionLost("the session ended while the record was created")
@@ -126,7 +123,7 @@ class SessionKeeper:
         self._holdings.pop(holding, None)
 
     def abandon(self, holding: Holding) -> None:
-        """Remove the record as soon as the store can be reached; its owner has no use for it any more."""
+        """Flag an ephemeral record as lost, and delete it in the background once the store can be reached."""
         self.drop(holding)
         holding.lost.set()
         if holding.session == self._current:
@@ -134,11 +131,11 @@ class SessionKeeper:
             self.wake()
 
     def wake(self) -> None:
-        """A caller was told that the session has ended: act at once."""
+        """Renew the session now instead of at the next interval, for example because a request found it expired."""
         self._awake.set()
 
     def disconnected(self, reason: str) -> None:
-        """The store's connection broke: report SUSPENDED, and find out at once whether the session survived."""
+        """Handle a broken connection: report SUSPENDED, and check at once whether the session has survived."""
         if self._current and not self._suspended:
             self._set_suspended(reason)
             self.wake()
@@ -149,7 +146,7 @@ class SessionKeeper:
     def on_registration_lost(self, callback: Callable[[], None]) -> Unsubscribe:
         return _add(self._registration_listeners, callback)
 
-    # --- the keeper ---
+    # --- renewal ---
 
     async def _keep(self) -> None:
         while True:
@@ -185,7 +182,7 @@ class SessionKeeper:
         sent = self._runtime.now()
         self._current = await self._store.start_session(self.timeout)
         self._started.set()
-        self._suspended = True  # so that CONNECTED is told
+        self._suspended = True  # so that CONNECTED is reported
         self._confirmed(sent)
 
     def _confirmed(self, sent: float) -> None:

@@ -1,12 +1,10 @@
-"""What a record store offers to the driver built on it.
+"""The interface of a transactional record store, on which `RecordDriver` is built.
 
-A record is a value (the exact bytes of the spec's formats) under a topic and a key. Keys are text, and order by code
-points. Everything that changes the store is a *transaction*: a plain function of a `Transaction`, run in one piece
-and in isolation from all others; if it raises, nothing of it happened. It may run on another thread, so it touches
-nothing but its arguments. On etcd it runs several times, and only the last run counts.
+A record is a byte string under a table and a key. Keys are text, ordered by code point. A *transaction* is a plain
+function of a `Transaction`, which runs atomically and in isolation, and is rolled back if it raises. It may run on
+another thread, so it must touch only its arguments. On etcd it may run several times, and only the last run counts.
 
-Versions are revisions of the whole store: each change of a record takes the next one, so that the versions of a
-record increase even across its removal, and none is used twice.
+Versions are revisions of the whole store. So they are never reused, and increase even if a record is recreated.
 """
 
 from __future__ import annotations
@@ -23,13 +21,13 @@ from ..api import Version
 T = TypeVar("T")
 
 PERMANENT = 0
-"""Session of a record that belongs to none."""
+"""The session id of a record that is not ephemeral."""
 
 END = "\U0010ffff"
 """Above every key."""
 
 SCAN_LIMIT = 10_000
-"""Most records one scan returns: what a range of ledgers may hold in memory."""
+"""The most records that one scan returns, which bounds the memory of a listing."""
 
 
 class StoreRefused(ServiceUnavailable):
@@ -37,7 +35,7 @@ class StoreRefused(ServiceUnavailable):
 
 
 class Topic(StrEnum):
-    """The kinds of records."""
+    """The tables of a record store, one for each kind of record."""
 
     LEDGERS = "ledgers"
     COOKIES = "cookies"
@@ -56,24 +54,24 @@ Change = tuple[str, str]
 """Topic and key of a record that was created, replaced or removed."""
 
 Changes = Sequence[Change] | None
-"""What changed; None: anything may have."""
+"""The changed records, or None if any may have changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One record as it was read."""
+    """A record's key, data and version, as read from a record store."""
 
     key: str
     data: bytes
     version: Version
     ctime_ms: int
-    """When it was created, milliseconds since 1970."""
+    """The creation time in milliseconds since 1970."""
     session: int = PERMANENT
-    """The session it vanishes with."""
+    """The session that owns an ephemeral record."""
 
 
 class Transaction(ABC):
-    """Access to the records from inside a transaction."""
+    """Reads and writes records inside one atomic transaction."""
 
     @abstractmethod
     def get(self, topic: Topic, key: str) -> Record | None: ...
@@ -88,42 +86,43 @@ class Transaction(ABC):
 
     @abstractmethod
     def delete(self, topic: Topic, key: str) -> None:
-        """Remove a record; nothing happens if there is none."""
+        """Delete a record, if it exists."""
 
     @abstractmethod
     def scan(self, topic: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
-        """Records with keys above `after`, ascending."""
+        """Return up to `limit` records with keys above `after`, in ascending order."""
 
     @abstractmethod
     def keys(self, topic: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
-        """Keys above `after` and below `before`, ascending, the first `limit` of them."""
+        """Return up to `limit` keys strictly between `after` and `before`, in ascending order."""
 
     @abstractmethod
     def clear(self, topic: Topic) -> None:
-        """Remove all records of a topic."""
+        """Delete all records of a table."""
 
     @abstractmethod
     def revision(self, topic: Topic) -> Version:
-        """The version of the topic's last change, removals included; 0 if there never was one."""
+        """Return the version of a table's last write or deletion, or 0 if it never changed."""
 
     def peek_keys(self, topic: Topic, *, after: str = "", limit: int | None = None) -> list[str]:
-        """Like `keys`, for choosing candidates: the list may be out of date when the transaction commits."""
+        """List keys without making the commit depend on them, so the list may be outdated by then."""
         return self.keys(topic, after=after, limit=limit)
 
     def prefetch(self, topic: Topic, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:  # noqa: B027
-        """Announce reads, so that a remote store can fetch them together. A range is `after` and `before`."""
+        """Announce reads, so that a remote store can fetch them in one request. Each range is `(after, before)`."""
 
     def require(self, check: Callable[[Transaction], None]) -> None:
         """Run a check of the instance id. A remote store fetches the id with the transaction's first read."""
         check(self)
 
     def id_high_water(self) -> int:
-        """The highest value the ledger id counter has had, if the store keeps it outside its records; else 0."""
+        """Return the highest value that the ledger id counter has had, or 0 if the store does not keep it
+        separately."""
         return 0
 
 
 class RecordStore(ABC):
-    """One client's access to a store."""
+    """One client's connection to a transactional record store."""
 
     on_changes: Callable[[Changes], None]
     """Called on the loop after records changed, by any client; set by the driver before `open`."""
@@ -135,17 +134,20 @@ class RecordStore(ABC):
     """Seconds by which the store may keep a dead session beyond its timeout."""
 
     def set_interest(self, topic: Topic, key: str | None, wanted: bool) -> None:  # noqa: B027
-        """A key, or with None a topic, got its first subscriber or lost its last. Other changes may go unreported."""
+        """Note that a key (None: the whole table) has gained its first subscriber or lost its last. The store need not
+        report changes without subscribers."""
 
     @abstractmethod
     async def open(self, *, create: bool = False) -> None:
-        """Raises `ServiceUnavailable` if the store is out of reach for now, `ConfigurationError` if for good, and
-        `NotInitialized` if it is not there and `create` is not set.
+        """Connect to the store.
+
+        Raises `ServiceUnavailable` for a temporary failure, `ConfigurationError` for a permanent one, and
+        `NotInitialized` if the store does not exist and `create` is not set.
         """
 
     @abstractmethod
     async def close(self) -> None:
-        """Idempotent. Sessions are not ended by this."""
+        """Disconnect from the store without ending any session. Idempotent."""
 
     @abstractmethod
     async def run(self, name: str, transaction: Callable[[Transaction], T], *, write: bool = True) -> T:
@@ -156,12 +158,12 @@ class RecordStore(ABC):
 
     @abstractmethod
     async def start_session(self, timeout: float) -> int:
-        """A new session, which lives until `timeout` seconds after its last renewal. Raises as `run` does."""
+        """Start a session that expires `timeout` seconds after its last renewal. Raises `ServiceUnavailable`."""
 
     @abstractmethod
     async def renew_session(self, session: int, timeout: float) -> bool:
-        """False if the session has ended. Raises as `run` does."""
+        """Extend a session, or return False if it has ended. Raises `ServiceUnavailable`."""
 
     @abstractmethod
     async def end_session(self, session: int) -> None:
-        """End it and remove its records. Raises as `run` does."""
+        """End a session and delete its ephemeral records. Raises `ServiceUnavailable`."""

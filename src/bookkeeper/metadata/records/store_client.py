@@ -1,13 +1,10 @@
-"""Running transactions for the components: retries, unknown outcomes, following what changes.
+"""Runs the driver's transactions with retries, resolves unknown outcomes, and implements watches.
 
-Theory of operation
-
-A transaction that failed for lack of an answer is run again, until the retry time is over. Once an attempt may have
-been applied, a conflict that a later attempt meets may be our own doing; then, and only then, the caller's `resolve`
-looks at what is there, and either returns the result or raises the conflict. It has a transaction of its own, which
-changes nothing: that of the attempt is undone by then, and with it what the attempt did before it met the conflict,
-which would look like our own doing, too. A change that can neither be repeated nor recognised is run with
-`repeat=False` and reports its unknown outcome.
+A transaction without a response is retried until the retry time is over. Once an attempt may have been applied, a later
+conflict may be with that attempt. Only then does the caller's `resolve` inspect the store, and either return the result
+or raise the conflict. It runs in a separate read-only transaction, because the failed attempt's own partial writes
+would look like an earlier success. A write that can be neither repeated nor recognised uses `repeat=False`, and reports
+its unknown outcome.
 """
 
 from __future__ import annotations
@@ -28,29 +25,29 @@ from .store import RecordStore, StoreRefused, Topic, Transaction
 T = TypeVar("T")
 H = TypeVar("H", bound=Holding)
 V = TypeVar("V")
-"""What tells two states apart."""
+"""A version, or any other value that changes with the watched state."""
 
 log = logging.getLogger(__name__)
 
 BACKOFF = Backoff(first=0.05, longest=1.0, jitter=(0.5, 1.0))
-"""Between attempts of one operation."""
+"""The pauses between attempts of one operation."""
 
 WATCH_BACKOFF = Backoff(first=0.2, longest=5.0)
-"""Between attempts to see what has changed."""
+"""The pauses between a watch's failed reads."""
 
 
 INSTANCE_ID = "INSTANCEID"
-"""Key of the instance id in topic CLUSTER."""
+"""The key of the instance id in the table CLUSTER."""
 
 
 def instance_of(tx: Transaction) -> str | None:
-    """The instance id; None if there is no cluster."""
+    """Read the cluster's instance id within a transaction, or return None if there is no cluster."""
     record = tx.get(Topic.CLUSTER, INSTANCE_ID)
     return None if record is None else record.data.decode()
 
 
 class StoreClient:
-    """What the components of one driver share."""
+    """Runs transactions and watches for all components of one driver, with retries and the check of the instance id."""
 
     def __init__(self, store: RecordStore, runtime: Runtime, *, session_timeout: float, retry_seconds: float) -> None:
         self.store = store
@@ -73,7 +70,7 @@ class StoreClient:
         return checked
 
     async def read(self, name: str, look: Callable[[Transaction], T], *, any_cluster: bool = False) -> T:
-        """Run a transaction that changes nothing. Raises `ClusterMismatch` unless `any_cluster`."""
+        """Run a read-only transaction, with retries. Raises `ClusterMismatch` unless `any_cluster`."""
         look = look if any_cluster else self._in_pinned_cluster(look)
         return await self._attempt(name, lambda _unknown: self.store.run(name, look, write=False), repeat=True)
 
@@ -86,7 +83,11 @@ class StoreClient:
         repeat: bool = True,
         any_cluster: bool = False,
     ) -> T:
-        """Run a transaction; see the module's text for `resolve` and `repeat`."""
+        """Run a writing transaction, with retries.
+
+        After an attempt with an unknown outcome, `resolve` decides whether a conflict means success. With
+        `repeat=False`, such an attempt is not retried.
+        """
         transaction = transaction if any_cluster else self._in_pinned_cluster(transaction)
 
         async def attempt(unknown: bool) -> T:
@@ -105,10 +106,10 @@ class StoreClient:
             raise
 
     async def take(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
-        """Run a transaction that creates a record of our session, and hold it. None if it found nothing to take.
+        """Run a transaction that creates an ephemeral record, and track the record. Returns None if it created none.
 
-        The transaction adds to the list what it is about to create, and looks there for what an earlier attempt
-        created. Nothing stays behind of an attempt whose outcome stays unknown, or whose caller is cancelled.
+        The transaction appends each record to the list before creating it, and checks the list for one that an earlier
+        attempt created. A failed or cancelled call leaves no record.
         """
         if self.hub.closed:
             raise ServiceUnavailable("the metadata driver is closed")
@@ -135,7 +136,7 @@ class StoreClient:
             return holding
 
     def _abandon(self, taking: asyncio.Task[H | None]) -> None:
-        """No task waits for it any more."""
+        """Clean up the ephemeral record of a creation whose caller was cancelled."""
         if not taking.cancelled() and taking.exception() is None:
             holding = taking.result()
             if holding is not None:
@@ -144,7 +145,7 @@ class StoreClient:
     async def give_back(
         self, name: str, holding: Holding, *, first: Callable[[Transaction], bool] = lambda _: False
     ) -> bool:
-        """Run `first`, and remove the record if it is ours, in one transaction; returns the result of `first`."""
+        """Run `first` and delete an ephemeral record in one transaction. Returns the result of `first`."""
 
         def finish(tx: Transaction) -> bool:
             result = first(tx)
@@ -155,18 +156,18 @@ class StoreClient:
         try:
             return await self.change(name, finish)
         except BaseException:
-            self.session.abandon(holding)  # others shall not have to wait until the session ends
+            self.session.abandon(holding)  # so that others need not wait until the session ends
             raise
 
     def spawn(self, work: Coroutine[object, object, None], name: str) -> None:
-        """Run `work` until the driver is closed."""
+        """Run `work` as a background task until the driver is closed."""
         self._scope.spawn(work, name=name)
 
     async def close(self) -> None:
         await self._scope.close()
 
     async def retry(self, name: str, step: Callable[[], Awaitable[T]]) -> T:
-        """Try something that may be tried again, until the retry time is over."""
+        """Call an idempotent function, and retry it on `ServiceUnavailable` until the retry time is over."""
         return await self._attempt(name, lambda _unknown: step(), repeat=True)
 
     async def _attempt(self, name: str, run: Callable[[bool], Awaitable[T]], *, repeat: bool) -> T:
@@ -199,9 +200,9 @@ class StoreClient:
         *,
         any_cluster: bool = False,
     ) -> AsyncGenerator[tuple[V, T], None]:
-        """What `look` sees, now and whenever its version has changed; ends when the driver is closed.
+        """Yield the version and value that `read` returns, now and whenever the version changes.
 
-        Failures to read are retried for ever.
+        Failed reads are retried forever. Ends when the driver is closed.
         """
         look = look if any_cluster else self._in_pinned_cluster(look)
         seen: V | None = None
@@ -227,9 +228,9 @@ class StoreClient:
     async def until(
         self, name: str, topics: tuple[tuple[Topic, str | None], ...], poll: Callable[[], Awaitable[T | None]]
     ) -> T:
-        """Call `poll` now and after each change in `topics`, until it gives something.
+        """Call `poll` now and after each change in `tables`, and return its first result that is not None.
 
-        Raises `SessionLost` when the driver is closed meanwhile.
+        Raises `SessionLost` if the driver is closed meanwhile.
         """
         try:
             with self.hub.subscribe(*topics) as changes:
@@ -244,4 +245,4 @@ class StoreClient:
 
 
 def _told_to_the_caller(task: str, error: BaseException) -> None:
-    """The task's caller gets the error."""
+    """Ignore a task's error, which the task's caller receives."""

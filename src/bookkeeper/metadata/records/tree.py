@@ -1,14 +1,11 @@
-"""The tree of records over a record store (`metadata.tree`).
+"""Implements the record hierarchy of `metadata.tree` on a flat record store.
 
-| key | holds |
-|---|---|
-| `03/messaging/orders/clicks` | the record at a path: number of its parts in two digits, then the path |
-| `03/messaging/orders/` | how many children `/messaging/orders` ever got, and its version before the first |
+    03/messaging/orders/clicks    a record: the depth of its path in two digits, then the path
+    03/messaging/orders/          how many children `/messaging/orders` has ever had, and its version before the first
 
-So the children of a record lie together, without what lies below them, and a counter stands just before those that it
-counts. The counter gives members their numbers. It goes with its record, and it need not be told of removals (the
-store removes members by itself when a session ends): twice what was created, less what is there, is the number of
-creations and removals, as ZooKeeper counts them.
+So a record's children are adjacent, without their descendants, and directly follow their counter. The counter numbers
+ephemeral nodes, and is deleted with the parent. It counts only creations, because the store itself deletes the nodes of
+an expired session. ZooKeeper's count of changes is then twice the creations, minus the present children.
 """
 
 from __future__ import annotations
@@ -50,24 +47,24 @@ READ_AT_ONCE = 1_000
 """Records that `get_many` reads in one transaction."""
 
 ROOT_LIFE = 1
-"""Of `/`, which is no record."""
+"""The `Listing.parent_id` of `/`, which is not a record."""
 
 ABSENT = -1
-"""In place of a version: there is no record."""
+"""Stands for the version of a record that does not exist."""
 
 
 def record_key(path: str) -> str:
-    """Where the record at a path lies."""
+    """Return the store key of the record at a path."""
     return f"{path.count('/'):02d}{path}"
 
 
 def counter_key(path: str) -> str:
-    """Where its children are counted; what they have in common."""
+    """Return the key of a record's child counter, which is also the prefix of its children's keys."""
     return "01/" if path == "/" else f"{path.count('/') + 1:02d}{path}/"
 
 
 class Tree(RecordTree):
-    """Component `tree`."""
+    """Implements `RecordTree` on a transactional record store."""
 
     def __init__(self, link: StoreClient, limits: TransactionLimits) -> None:
         self._link = link
@@ -75,8 +72,10 @@ class Tree(RecordTree):
         link.hub.listen(self._tell_parents)
 
     def _tell_parents(self, changes: Changes) -> None:
-        """Who follows a list of children waits for its counter's key. It does not change when a session takes members
-        with it, nor when the parent itself is made.
+        """Wake the watches of child listings that these changes affect.
+
+        Such a watch subscribes to the child counter, which changes neither when a session expires nor when the parent
+        is created.
         """
         for topic, key in changes or ():
             if topic == Topic.TREE:
@@ -162,7 +161,7 @@ class Tree(RecordTree):
 
 
 class RecordMember(Holding):
-    """See `metadata.tree.Member`."""
+    """An ephemeral node in a record store (implements `EphemeralNode`)."""
 
     def __init__(self, link: StoreClient, path: str, session: int) -> None:
         super().__init__(Topic.TREE, record_key(path), session)
@@ -214,7 +213,7 @@ def _keys_below(tx: Transaction, path: str, limit: int | None) -> list[str]:
 
 
 def _counter(tx: Transaction, path: str) -> tuple[int, int]:
-    """How many children there were ever, and which life of the record this is."""
+    """Return how many children a record has ever had, and its `Listing.parent_id`."""
     counter = tx.get(Topic.TREE, counter_key(path))
     if counter is None:
         return 0, 0
@@ -223,7 +222,7 @@ def _counter(tx: Transaction, path: str) -> tuple[int, int]:
 
 
 def _count(tx: Transaction, path: str, more: int) -> int:
-    """Count new children; returns how many there were before."""
+    """Add to a record's child counter, and return the previous count."""
     created, life = _counter(tx, path)
     if not created:
         record = tx.get(Topic.TREE, record_key(path))
@@ -281,7 +280,7 @@ def _check_free(tx: Transaction, path: str) -> None:
 
 
 def _expect(tx: Transaction, operation: Write | Delete | Check) -> Record:
-    """The record that an operation is about. Raises its errors."""
+    """Return the record that an operation targets. Raises `NoSuchRecord`, or `RecordChanged` for another version."""
     record = tx.get(Topic.TREE, record_key(operation.path))
     if record is None:
         raise NoSuchRecord(f"there is no record {operation.path}", operation.path)

@@ -1,11 +1,9 @@
-"""Marks and locks of under-replicated ledgers, switches of re-replication, the auditor's election (spec metadata §9).
+"""Under-replication marks and locks, re-replication settings and auditor election on a record store (spec metadata §9).
 
-| topic | key | value |
-|---|---|---|
-| MARKS | ledger id, 19 digits | the mark |
-| LOCKS | the same | the lock, of the holder's session |
-| VOTES | number of the vote, 19 digits | the vote, of the candidate's session; the lowest is elected |
-| CLUSTER | `underreplication/...` | layout, switch, delay, check times, text of the last elected, vote counter |
+MARKS     <ledger id, 19 digits>      the under-replication mark
+LOCKS     <ledger id, 19 digits>      the ephemeral lock
+VOTES     <vote number, 19 digits>    the ephemeral vote; the lowest is elected
+CLUSTER   underreplication/...        layout, disable flag, delay, check times, last auditor and vote counter
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ POLL_WINDOW = 500
 
 
 class Lock(Holding):
-    """A held lock (see `metadata.api.LedgerLock`)."""
+    """A held replication lock on a ledger (implements `LedgerLock`)."""
 
     def __init__(
         self,
@@ -53,10 +51,10 @@ class Lock(Holding):
         self._link = link
         self._mark_time = mark_time
         self.mark_version = mark_version
-        """Of the mark when it was locked; None for a lock that was taken without looking at the mark."""
+        """The version of the mark at the time of locking, or None if this lock may not clear the mark."""
 
     async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
-        """Mark the ledger and write its record in one transaction."""
+        """Mark the ledger as under-replicated and write its metadata, in one transaction."""
         data, ctime = serialize(metadata), self._mark_time()
 
         def write(tx: Transaction) -> Version | None:
@@ -71,14 +69,13 @@ class Lock(Holding):
         self.mark_version = await self._link.change("ledgers.write", write)
 
     async def mark_replicated(self) -> bool:
-        """Delete the mark if it is unchanged since locking, then release; True if it was deleted."""
         tried = False
 
         def finish(tx: Transaction) -> bool:
             nonlocal tried
             mark = tx.get(Topic.MARKS, self.key)
             if mark is None:
-                return tried  # then by an attempt that was applied without an answer
+                return tried  # an earlier attempt deleted it, and its response was lost
             if mark.version != self.mark_version or not self.is_ours(tx):
                 return False
             tried = True
@@ -93,7 +90,7 @@ class Lock(Holding):
 
 
 class Underreplication:
-    """Component `underreplication` (see `metadata.api.UnderreplicationStore`)."""
+    """Stores under-replication marks, replication locks and their settings (implements `UnderreplicationStore`)."""
 
     def __init__(self, link: StoreClient, *, owner: str, store_mark_time: bool) -> None:
         self._link = link
@@ -105,14 +102,14 @@ class Underreplication:
     # --- marks ---
 
     async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
-        """Add lost replicas to the ledger's mark. Raises `UnderreplicationIncompatible`."""
+        """Mark a ledger as under-replicated on these bookies. Raises `UnderreplicationIncompatible`."""
         await self._link.change("underreplication.mark", partial(_add_to_mark, ledger_id, missing, self._mark_time()))
 
     def _mark_time(self) -> int:
         return self._link.runtime.wall_ms() if self._store_mark_time else -1
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None:
-        """The mark; None if the ledger has none."""
+        """Return a ledger's under-replication mark, or None."""
         key = ledger_key(ledger_id)
         record = await self._link.read("underreplication.info", lambda tx: tx.get(Topic.MARKS, key))
         return None if record is None else format_.parse_mark(record.data, ledger_id)
@@ -120,7 +117,7 @@ class Underreplication:
     async def list(
         self, predicate: Callable[[Sequence[str]], bool] | None = None
     ) -> AsyncGenerator[UnderreplicatedLedger, None]:
-        """All marks by ledger id, or those whose replicas the predicate wants."""
+        """Yield the under-replicated ledgers in id order, optionally only those whose missing replicas match."""
         after = ""
         while True:
             page = await self._link.read("underreplication.list", partial(_marks_after, after))
@@ -135,7 +132,7 @@ class Underreplication:
     # --- locks ---
 
     async def poll(self) -> Lock | None:
-        """Lock some marked, unlocked ledger, chosen by chance; None if there is none."""
+        """Lock a random under-replicated ledger that is not locked. Returns None if there is none."""
         session = await self._link.session.live()
         chance = self._random.random()
         after = next_after = self._poll_after
@@ -164,7 +161,7 @@ class Underreplication:
         return taken
 
     async def get(self) -> Lock:
-        """Wait until re-replication is enabled and a marked ledger is unlocked, and lock it."""
+        """Wait until re-replication is enabled and an under-replicated ledger is not locked, and lock it."""
 
         async def attempt() -> Lock | None:
             return await self.poll() if await self.is_enabled() else None
@@ -174,7 +171,6 @@ class Underreplication:
         )
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> Lock:
-        """Lock a ledger, marked or not. Raises `LockHeld`."""
         lock = Lock(self._link, ledger_id, await self._link.session.live(), None, self._mark_time)
 
         def acquire(tx: Transaction, tried: list[Lock]) -> Lock:
@@ -196,7 +192,7 @@ class Underreplication:
         return await self._locked(ledger_id) is not None
 
     async def lock_owner(self, ledger_id: int) -> str | None:
-        """What the holder wrote about itself; None if the ledger is not locked."""
+        """Return the name of the holder of a ledger's replication lock, or None if it is not locked."""
         record = await self._locked(ledger_id)
         return None if record is None else format_.parse_lock(record.data)
 
@@ -207,7 +203,6 @@ class Underreplication:
     # --- switches ---
 
     async def enable(self) -> None:
-        """Enable re-replication. Raises `AlreadyEnabled`."""
 
         def enable(tx: Transaction) -> None:
             if tx.get(Topic.CLUSTER, DISABLED) is None:
@@ -217,7 +212,6 @@ class Underreplication:
         await self._link.change("underreplication.enable", enable, repeat=False)
 
     async def disable(self) -> None:
-        """Disable re-replication. Raises `AlreadyDisabled`."""
 
         def disable(tx: Transaction) -> None:
             _open(tx)
@@ -231,7 +225,7 @@ class Underreplication:
         return await self._link.read("underreplication.is_enabled", lambda tx: tx.get(Topic.CLUSTER, DISABLED) is None)
 
     async def wait_enabled(self) -> None:
-        """Returns once re-replication is enabled."""
+        """Wait until re-replication is enabled."""
 
         async def attempt() -> bool | None:
             return await self.is_enabled() or None
@@ -241,7 +235,7 @@ class Underreplication:
     # --- values ---
 
     async def init_lost_bookie_recovery_delay(self, seconds: int) -> bool:
-        """Set the initial delay. Returns False if it is already set."""
+        """Store the initial `lostBookieRecoveryDelay`. Returns False if it is already set."""
 
         def init(tx: Transaction) -> bool:
             _open(tx)
@@ -260,14 +254,14 @@ class Underreplication:
         await self._link.change("underreplication.set_delay", write)
 
     async def get_lost_bookie_recovery_delay(self) -> int:
-        """Return the delay in seconds. Raises `NotInitialized` if it was never set."""
+        """Return `lostBookieRecoveryDelay` in seconds. Raises `NotInitialized` if it was never set."""
         record = await self._link.read("underreplication.get_delay", lambda tx: tx.get(Topic.CLUSTER, DELAY))
         if record is None:
             raise NotInitialized("lostBookieRecoveryDelay is not set in the metadata store: no auditor has run yet")
         return format_.parse_delay(record.data)
 
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
-        """The delay, and again after every set, even to an equal value."""
+        """Yield `lostBookieRecoveryDelay` now and after every write, even of an equal value."""
 
         def look(tx: Transaction) -> tuple[Version, bytes | None]:
             record = tx.get(Topic.CLUSTER, DELAY)
@@ -339,7 +333,7 @@ def _open(tx: Transaction) -> None:
 
 
 class Elected(Holding):
-    """The leadership held by the elected auditor (see `metadata.api.Leadership`)."""
+    """A vote in the auditor election, which is the leadership while it is the lowest (implements `Leadership`)."""
 
     def __init__(self, link: StoreClient, key: str, session: int) -> None:
         super().__init__(Topic.VOTES, key, session)
@@ -352,14 +346,14 @@ class Elected(Holding):
 
 
 class Election:
-    """Component `auditor` (see `metadata.api.AuditorElection`)."""
+    """Elects the auditor by numbered ephemeral votes, of which the lowest wins (implements `AuditorElection`)."""
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
         self._scope = TaskScope(link.runtime, "auditor-election")
 
     async def campaign(self, bookie_id: BookieId) -> Elected:
-        """Returns when elected. Cancelling it withdraws the vote. Raises `SessionLost` when the driver is closed."""
+        """Vote and wait until elected. Cancelling withdraws the vote. Raises `SessionLost` if the driver is closed."""
         while True:
             vote = await self._vote(bookie_id)
             try:
@@ -371,7 +365,7 @@ class Election:
                 raise
 
     async def current(self) -> BookieId | None:
-        """The bookie that the lowest vote names."""
+        """Return the id of the elected auditor, or None if there are no votes."""
         found = await self._link.read("auditor.current", lambda tx: tx.scan(Topic.VOTES, limit=1))
         return BookieId(format_.parse_vote(found[0].data)) if found else None
 
@@ -419,7 +413,7 @@ class Election:
         return elected
 
     async def _guard(self, vote: Elected) -> None:
-        """Flag the leadership lost when the vote is removed."""
+        """Watch the auditor's vote, and flag its leadership as lost once the vote is deleted."""
 
         def look(tx: Transaction) -> tuple[Version, bool]:
             mine = vote.is_ours(tx)

@@ -1,7 +1,7 @@
-"""Initialise, format and remove a cluster; its flags (spec metadata §10).
+"""Initialises, formats and deletes a cluster in ZooKeeper, and stores its flags (spec metadata §10).
 
-Where the Java tools go wrong, these do not: an address with an unknown manager is refused before anything is created;
-format keeps the manager of the address; the health check flag does not keep a cluster from being removed.
+Unlike in Java, an unknown ledger manager is refused before anything is created, a format keeps the URI's manager, and
+the health check flag does not prevent deleting the cluster.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .session.client import NodeExists, NoNode, ZooKeeper
 
 
 class ZooKeeperFlags:
-    """Cluster-wide flags (`ClusterFlags`)."""
+    """Stores whether clients' bookie health checks are enabled (implements `ClusterFlags`)."""
 
     def __init__(self, zk: ZooKeeper) -> None:
         self._zk = zk
@@ -35,11 +35,11 @@ class ZooKeeperFlags:
             else:
                 await self._zk.create_with_parents(self._disable_health_check)
         except (NoNode, NodeExists):
-            pass  # it is so already
+            pass  # the flag already has this value
 
 
 class ZooKeeperAdmin:
-    """The cluster as a whole (`ClusterAdmin`)."""
+    """Initialises, formats and deletes a cluster's znodes (implements `ClusterAdmin`)."""
 
     def __init__(self, zk: ZooKeeper, layout: ZooKeeperLayout, new_uuid: Callable[[], str]) -> None:
         self._zk = zk
@@ -57,13 +57,16 @@ class ZooKeeperAdmin:
 
     @asynccontextmanager
     async def _replacing(self) -> AsyncIterator[None]:
-        """Let this driver replace the cluster, and pin it to the result."""
+        """Suspend the instance id check while this driver replaces the cluster, then pin the driver to the result."""
         with self._zk.pin.replacing((await self._zk.instance()).id):
             yield
         self._zk.pin.check((await self._zk.instance()).id)
 
     async def init_new_cluster(self) -> bool:
-        """Raises `ConfigurationError` for an unknown manager, `NotInitialized` if the root's parent is missing."""
+        """Create a new cluster's znodes, or return False if it exists.
+
+        Raises `ConfigurationError` for an unknown manager, and `NotInitialized` if the root's parent is missing.
+        """
         manager = self._layout.configured
         instance_id = self._new_uuid()
         if await self.exists():
@@ -105,7 +108,7 @@ class ZooKeeperAdmin:
         return existed
 
     async def _make_path(self, path: str) -> None:
-        """The root and what is above it."""
+        """Create a znode and its missing ancestors."""
         parent = path.rpartition("/")[0]
         try:
             await self._zk.create(path)
@@ -127,7 +130,7 @@ class ZooKeeperAdmin:
                 await self._zk.delete_tree(f"{self._root}/{name}")
 
     async def _format_ledgers(self) -> None:
-        """Remove all ledgers, of whatever manager the cluster has, and the counters of ids."""
+        """Delete all ledger znodes of the cluster's ledger manager, and the id counters."""
         scheme = (await self._layout.open_any()).scheme
         names, _ = await self._zk.children(self._root, sync=True)
         for name in names:

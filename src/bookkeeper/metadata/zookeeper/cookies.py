@@ -1,4 +1,4 @@
-"""Cookies in the store: `cookies/<bookie id>`, the cookie's text (spec metadata §8.5)."""
+"""Stores each bookie's cookie in the znode `cookies/<bookie id>` (spec metadata §8.5)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .session.client import BadVersion, NodeExists, NoNode, ZooKeeper
 
 
 class ZooKeeperCookies:
-    """Cookies as bytes (`CookieStore`)."""
+    """Stores bookies' cookies in ZooKeeper (implements `CookieStore`)."""
 
     def __init__(self, zk: ZooKeeper) -> None:
         self._zk = zk
@@ -28,7 +28,7 @@ class ZooKeeperCookies:
         return 0
 
     async def _holds(self, path: str, data: bytes, version: Version) -> bool:
-        """Whether an attempt with unknown outcome was applied after all."""
+        """Return whether the znode has this data and version, so that a write without a response was applied."""
         try:
             stored, stat = await self._zk.get(path)
         except NoNode:

@@ -35,7 +35,7 @@ PROPERTIES = {
 
 
 class Credentials:
-    """What a session presents on each connection. The constructor raises `ConfigurationError`."""
+    """The TLS, SASL and digest credentials for each ZooKeeper connection. Raises `ConfigurationError`."""
 
     def __init__(self, conf: Mapping[str, Any], environ: Mapping[str, str]) -> None:
         properties = jaas.system_properties(environ)
@@ -75,7 +75,7 @@ class Credentials:
             self._login = ClientLogin(module)
 
     def start_sasl(self, host: str) -> ClientMechanism | None:
-        """Begin an exchange with the current content of the JAAS file; None without SASL. Blocks."""
+        """Start a SASL exchange with the JAAS file's current content, or return None without SASL. Blocks."""
         if self._login is None:
             return None
         self._load_login(required=True)

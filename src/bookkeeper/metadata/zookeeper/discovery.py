@@ -1,10 +1,10 @@
-"""The client's side of registration: who is there, and where (spec metadata §7.5).
+"""Discovers the registered bookies and their addresses in ZooKeeper (spec metadata §7.5).
 
-A set's version is made of the directory's creation transaction and its number of changes, so it grows with every
-change, also across a removal of the directory. Sets are complete, never deltas; equal ones in a row are shown once.
+A list's version combines the directory's czxid and cversion, so it grows with every change, even if the directory is
+recreated. Watches yield complete sets, and skip repeats.
 
-Addresses are cached. A bookie's address is loaded with the first set that has it and kept up to date by a watch on its
-node; it is dropped when the bookie goes. While the store cannot be reached, the last known address serves.
+A bookie's address is cached from the first list that contains it, updated by a watch, and dropped when it unregisters.
+While ZooKeeper is unreachable, the last known address is used.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def set_version(stat: Stat) -> int:
 
 
 def bookie_ids(names: Iterable[str]) -> frozenset[BookieId]:
-    """Names that are bookie ids; others are skipped with a warning."""
+    """Parse znode names as bookie ids, and skip invalid ones with a warning."""
     found = []
     for name in names:
         if name == READONLY:
@@ -47,7 +47,7 @@ def bookie_ids(names: Iterable[str]) -> frozenset[BookieId]:
 
 
 class AddressCache:
-    """What bookies published, kept current by watches."""
+    """Caches the service info of registered bookies, and updates it through watches."""
 
     def __init__(self, zk: ZooKeeper, tracking: bool, tasks: TaskScope, pacer: Pacer) -> None:
         self._zk = zk
@@ -57,15 +57,15 @@ class AddressCache:
         self._pacer = pacer
         self._known: dict[BookieId, BookieServiceInfo] = {}
         self._hints: dict[BookieId, Changed] = {}
-        """One subscriber per bookie, however often it is loaded."""
+        """One watch callback per bookie, however often it is loaded."""
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
-        """Raises `NoSuchBookie`, `CorruptMetadata`, `ServiceUnavailable`."""
+        """Return a bookie's service info, from the cache if possible. Raises `NoSuchBookie` and `MetadataError`."""
         known = self._known.get(bookie_id)
         return known if known is not None else await self._load(bookie_id)
 
     async def load_missing(self, bookie_ids: Iterable[BookieId]) -> None:
-        """Load what is not known yet; a bookie whose address cannot be loaded stays unknown."""
+        """Load the service info of the bookies that are not cached yet, and ignore failures."""
         missing = [bookie_id for bookie_id in sorted(bookie_ids) if bookie_id not in self._known]
         results = await asyncio.gather(*map(self._load, missing), return_exceptions=True)
         for bookie_id, result in zip(missing, results, strict=True):
@@ -89,7 +89,7 @@ class AddressCache:
         raise NoSuchBookie(f"bookie {bookie_id} is not registered")
 
     def _changed(self, bookie_id: BookieId) -> None:
-        """A bookie's node may have changed or gone. Its old address serves until the store has been asked."""
+        """Reload a bookie's service info after a watch event. The old address stays in use until then."""
         if not self._zk.closed():
             self._tasks.spawn(self._reload(bookie_id), name=f"address-of-{bookie_id}")
 
@@ -107,7 +107,7 @@ class AddressCache:
 
 
 class ZooKeeperDirectory:
-    """Lists and watches bookies (`BookieDirectory`)."""
+    """Lists and watches the registered bookies in ZooKeeper (implements `BookieDirectory`)."""
 
     def __init__(self, zk: ZooKeeper, addresses: AddressCache, pacer: Pacer) -> None:
         self._zk = zk

@@ -1,11 +1,9 @@
-"""The driver: one ZooKeeper session and the parts of the store that share it (`MetadataDriver`).
+"""Assembles the ZooKeeper metadata driver from one session and the components that share it.
 
-Theory of operation
-
-Session events reach the parts in a fixed order: first the listeners, then registrations, locks, leadership
-(spec metadata §12.3, "Ephemerals"). A lost session is reported once. A registration counts as lost only when the
-store says so: a store that is away must not take bookies down. Locks and leadership are given up earlier, when the
-session is in doubt, because another client may hold them by then.
+Session events are delivered in a fixed order: to listeners, then registrations, locks and leadership (spec metadata
+§12.3). A lost session is reported once. A registration is lost only when ZooKeeper says so, because an outage must not
+stop bookies. Locks and leadership are given up as soon as the session timeout has passed by the local clock, because
+another client may hold them by then.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ from .tree import ZooKeeperTree
 
 
 class ZooKeeperDriver:
-    """A metadata store in ZooKeeper. Make one with `bookkeeper.metadata.open_driver`."""
+    """Implements `MetadataDriver` on ZooKeeper. Create one with `open_driver`."""
 
     scheme: ClassVar[str] = "zk"
 
@@ -73,18 +71,16 @@ class ZooKeeperDriver:
         self.tree = ZooKeeperTree(zk, settings.max_packet, self.members, pacer)
         self.restores = ZooKeeperRestores(zk, self.layout, self.ids, self.tree, runtime.wall_ms)
         self._rights = (self.underreplication.locks, self.members.sessions[0].rights, self.auditor.votes)
-        """In the order in which they hear of the session."""
+        """In the order in which they receive session events."""
 
     async def _check_recoverable(self, ledger_id: int) -> None:
         await RestoreRecords(self, self.zk.pin.instance_id).check_recoverable(ledger_id)
 
     async def open(self, *, create: bool = False) -> None:  # noqa: ARG002  (servers are never ours to make)
-        """Connect. Does not require an initialised cluster. Raises `ServiceUnavailable`."""
         await self.zk.open()
         self._opened = True
 
     async def close(self) -> None:
-        """End the session: ephemerals vanish, pending calls fail, watches end. Idempotent."""
         if not self._opened:
             return
         await self._tasks.close()

@@ -1,10 +1,10 @@
-"""Ledger ids from ZooKeeper's counters (spec metadata §5.2).
+"""Allocates ledger ids from ZooKeeper's sequence numbers (spec metadata §5.2).
 
-A sequential node gets the number of nodes ever created under its parent: that number is the id, the node goes at
-once. Numbers end at 2^31 - 2. Managers with long ids then go on under `idgen-long/HOB-<n>` ("high order bits"): each
-such node has a counter of its own, and the id is n * 2^32 + its number. Once `idgen-long` exists, no client goes back.
+The id is the number of a sequential ephemeral node, which is deleted at once. Numbers end at 2^31 - 2. Managers with
+long ids then continue under `idgen-long/HOB-<n>` ("high order bits"), where the id is n * 2^32 plus the sequence
+number. Once `idgen-long` exists, no client goes back.
 
-An id node whose creation had an unknown outcome goes with the session; its number is never used.
+A node whose creation had an unknown outcome is deleted with the session, and its number is never used.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from .session.client import NoNode, Refused, ZooKeeper
 log = logging.getLogger(__name__)
 
 ID_LIMIT = 2**31 - 1
-"""Numbers of one counter are below this."""
+"""The exclusive upper bound of one counter's sequence numbers."""
 
 KEPT_HOBS = 3
-"""So many of the newest `HOB-` nodes are kept, for clients that still draw from them."""
+"""The number of newest `HOB-` nodes that are kept, for clients that still allocate from them."""
 
 SHORT_MARGIN = 10_000
 SHORT_REACH = 1_000_000
@@ -40,7 +40,7 @@ _NUMBER = re.compile(r"-?\d+", re.ASCII)
 
 
 def sequence_number(path: str, prefix: str) -> int:
-    """The number ZooKeeper put behind a prefix: ten digits, negative after an overflow."""
+    """Parse the sequence number that ZooKeeper appended to `prefix`. It is negative after an overflow."""
     text = path.rpartition(prefix)[2]
     if not _NUMBER.fullmatch(text):
         raise MetadataError(f"{path!r} does not end in a number")
@@ -48,7 +48,7 @@ def sequence_number(path: str, prefix: str) -> int:
 
 
 class ZooKeeperLedgerIds:
-    """Draws ledger ids (`LedgerIdAllocator`)."""
+    """Allocates ledger ids from sequential znodes (implements `LedgerIdAllocator`)."""
 
     def __init__(self, zk: ZooKeeper, layout: ZooKeeperLayout, tasks: TaskScope) -> None:
         self._zk = zk
@@ -62,12 +62,12 @@ class ZooKeeperLedgerIds:
         self._used: list[str] = []  # id nodes to delete in the next loop iteration
 
     def _forget(self) -> None:
-        """Another process may have moved the counter, or the store may have been restored."""
+        """Drop the cached location of the id counter, which another process or a restore may have changed."""
         self._long = self._hobs = None
         self._changes += 1
 
     async def peek(self) -> int:
-        """See `RestoreStore.next_id`."""
+        """Return the next ledger id without allocating it."""
         manager = await self._layout.open()
         await self._zk.sync(self._root)
         hobs = await self._list_hobs() if manager.long_ids else []
@@ -78,7 +78,7 @@ class ZooKeeperLedgerIds:
         return (hobs[-1] if hobs else 0) << BLOCK_BITS | created
 
     async def skip(self, issued: int, held: Sequence[int], now_ms: int) -> None:
-        """See `RestoreStore.skip_ids`."""
+        """Advance the ledger id counter far beyond `issued` and the ids that bookies hold, after a restore."""
         manager = await self._layout.open()
         current = await self.peek()
         issued = max(issued, current)
@@ -161,7 +161,7 @@ class ZooKeeperLedgerIds:
                 log.debug("cannot remove an old id counter: %s", error)
 
     async def _draw_from(self, prefix: str) -> int:
-        """`_draw`, creating the counter if it is missing."""
+        """Allocate a sequence number below `prefix`, and create its parent znode if that is missing."""
         while True:
             try:
                 return await self._draw(prefix)
@@ -169,7 +169,7 @@ class ZooKeeperLedgerIds:
                 await self._zk.ensure(prefix.rpartition("/")[0])
 
     async def _draw(self, prefix: str) -> int:
-        """Raises `LedgerIdOverflow` when the counter has run out, `NoNode` when there is none."""
+        """Allocate a sequence number below `prefix`. Raises `LedgerIdOverflow`, or `NoNode` without a parent."""
         path = await self._zk.create_sequential(prefix)
         self._used.append(path)
         if len(self._used) == 1:

@@ -1,7 +1,7 @@
-"""The LAYOUT node, the managers it can name, and the rule for opening a cluster (spec metadata §4.3).
+"""Reads the LAYOUT znode, and selects the cluster's ledger manager from it (spec metadata §4.3).
 
-Opening: the stored layout decides; a manager named by the address must agree with it. Where there is none yet, the
-first to come writes it, be it a reader. The answer is kept until the cluster may have been restored.
+The stored layout decides, and a manager named in the URI must match it. If there is none, the first client writes it,
+even a reader. The result is cached until the cluster may have been restored.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ MANAGER_VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Manager:
-    """A way to lay out ledgers."""
+    """A ledger manager: the scheme by which ledger ids are allocated and mapped to znodes."""
 
     type: str
-    """As in addresses and old layouts."""
+    """The name in URIs and in version 1 layouts."""
     factory_class: str
     scheme: paths.PathScheme
     long_ids: bool
-    """Whether ids go on above 31 bits."""
+    """Whether ids continue above 31 bits."""
     id_prefix: str
-    """Where ids are drawn, below the root."""
+    """The prefix of the sequential znodes that allocate ids, relative to the root."""
 
     @property
     def layout(self) -> LedgerLayout:
@@ -51,7 +51,7 @@ _OLD_TYPES = ("flat", "hierarchical")
 
 
 def manager_of_type(kind: str) -> Manager:
-    """By the name used in addresses. Raises `ConfigurationError`."""
+    """Return the ledger manager with this name, as used in URIs. Raises `ConfigurationError`."""
     for manager in MANAGERS:
         if manager.type == kind:
             return manager
@@ -59,7 +59,7 @@ def manager_of_type(kind: str) -> Manager:
 
 
 def manager_of_layout(layout: LedgerLayout, shaded_prefix: str | None = None) -> Manager:
-    """Raises `Unsupported` for a manager, `LayoutMismatch` for a manager version that we do not have."""
+    """Return the ledger manager that a LAYOUT names. Raises `Unsupported`, or `LayoutMismatch` for another version."""
     name = layout.factory_class
     if layout.layout_version == 1:
         found = next((m for m in MANAGERS if m.type == name and name in _OLD_TYPES), None)
@@ -77,7 +77,7 @@ def manager_of_layout(layout: LedgerLayout, shaded_prefix: str | None = None) ->
 
 
 class ZooKeeperLayout:
-    """The layout of one cluster (`LayoutStore`), and the manager that follows from it."""
+    """Stores a cluster's LAYOUT (implements `LayoutStore`), and caches the ledger manager that it names."""
 
     def __init__(self, zk: ZooKeeper, named: str | None, settings: ZooKeeperSettings) -> None:
         self._zk = zk
@@ -90,12 +90,12 @@ class ZooKeeperLayout:
 
     @property
     def configured(self) -> Manager:
-        """What a new cluster gets."""
+        """The ledger manager that the URI or the settings select for a new cluster."""
         kind = self._named or self._settings.ledger_manager_type
         return manager_of_type(kind) if kind else HIERARCHICAL
 
     def for_restore(self, source: LedgerLayout | None) -> Manager:
-        """The configured manager if there is one, else that of the cluster that was backed up."""
+        """Choose the ledger manager for a restore: the configured one, or else that of the backed-up cluster."""
         if source is not None and not (self._named or self._settings.ledger_manager_type):
             with contextlib.suppress(Unsupported):  # another kind of store
                 return manager_of_layout(source, self._settings.shaded_prefix)
@@ -134,7 +134,7 @@ class ZooKeeperLayout:
         self._manager = None
 
     async def open(self) -> Manager:
-        """The cluster's manager; writes the layout if there is none.
+        """Return the cluster's ledger manager, and write the LAYOUT znode if there is none.
 
         Raises `NotInitialized`, `LayoutMismatch`, `Unsupported`, `CorruptMetadata`, `ConfigurationError`.
         """
@@ -144,25 +144,25 @@ class ZooKeeperLayout:
         return self._manager
 
     async def ensure(self, first: Manager) -> None:
-        """Like `open`, with the manager that a cluster without a layout gets."""
+        """Load and check the cluster's ledger manager. If no LAYOUT is stored, write one that names `first`."""
         outdated = self._zk.instance_outdated
         layout = await self.read() or await self._create_first(first)
         self._manager, self._outdated = self._agreed(layout), outdated
 
     async def open_any(self) -> Manager:
-        """The stored manager, whether or not it is the configured one; the configured one if none is stored."""
+        """Return the stored ledger manager even if it differs from the configured one, which is the fallback."""
         layout = await self.read()
         return self.configured if layout is None else manager_of_layout(layout, self._settings.shaded_prefix)
 
     async def replace(self, manager: Manager) -> None:
-        """Give the cluster another layout, after its ledgers were removed."""
+        """Replace the cluster's LAYOUT. Its ledgers must have been deleted."""
         with contextlib.suppress(NotInitialized):
             await self.delete()
         await self.create(manager.layout)
         self._manager = manager
 
     def forget(self) -> None:
-        """The cluster is gone."""
+        """Drop the cached ledger manager, after the cluster was deleted."""
         self._manager = None
 
     async def _create_first(self, manager: Manager) -> LedgerLayout:

@@ -1,20 +1,16 @@
-"""Ledger records as nodes (spec metadata §5.3 to §5.7, §12.1).
+"""Stores ledger metadata in znodes (spec metadata §5.3 to §5.7, §12.1).
 
-Theory of operation
+**Create.** Format version 3 has a random token. If the znode exists after an attempt with an unknown outcome, the token
+shows whether that attempt created it. In versions 1 and 2 an existing znode always counts as another client's, because
+two clients that chose the same id must not both own it.
 
-**Create.** The record carries a random token (format version 3). If the node exists although an attempt of ours may
-have created it, its token tells: ours, then it is our success; another's, then the ledger exists. Versions 1 and 2
-have no token, so there an existing node is always another client's: two clients that chose the same id must not both
-own it.
+**Write** is conditional on the data version. After an attempt with an unknown outcome, a conflict counts as success if
+the znode has the same bytes and exactly the next version. An identical write by another client is harmless.
 
-**Write** is by data version. If the version is another although an attempt of ours may have been applied, the stored
-bytes tell: equal to ours and exactly one version on, then it is our success. Equal records mean equal states, so a
-twin's success does no harm.
+**Remove** also deletes directories that became empty, in layouts that have many. A concurrent create restores them.
 
-**Remove.** Managers with many directories remove those that became empty. A concurrent create puts them back.
-
-**Ranges** must never lack a ledger, for garbage collection deletes what is not in them: every listing is made as of
-now (`sync`), any error ends the walk with an exception, and only a directory that has vanished counts as empty.
+**Ranges** must never omit a ledger, because garbage collection would delete it. So every listing follows a `sync`, any
+error is raised, and only a deleted directory counts as empty.
 """
 
 from __future__ import annotations
@@ -59,7 +55,7 @@ TOKEN_LIMIT = 2**63 - 1
 
 
 class ZooKeeperLedgers:
-    """Ledger records (`LedgerStore`)."""
+    """Stores ledger metadata in ZooKeeper (implements `LedgerStore`)."""
 
     def __init__(
         self,
@@ -131,7 +127,10 @@ class ZooKeeperLedgers:
         return Versioned(metadata, stat.version)
 
     async def write_locked(self, metadata: LedgerMetadata, expected: Version, lock: Right) -> None:
-        """Compare-and-set within the session that owns `lock`. Raises as `LedgerLock.write_marked`."""
+        """Write a ledger's metadata by compare-and-set, in a transaction that checks that `lock` still exists.
+
+        Raises `SessionLost`, `VersionConflict` and `NoSuchLedger`.
+        """
         ledger_id = metadata.ledger_id
         write = Write(await self._path(ledger_id), serialize(metadata), expected)
         try:
@@ -185,7 +184,7 @@ class ZooKeeperLedgers:
     async def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
         """Yield a ledger's metadata and its updates. If the ledger is absent, yield None and stop."""
         subscription: Subscription | None = None
-        seen = -1  # transaction of the newest change shown
+        seen = -1  # the mzxid of the last version yielded
         failures = 0
         try:
             while not self._zk.closed():
@@ -214,7 +213,7 @@ class ZooKeeperLedgers:
     # --- all ledgers ---
 
     async def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:
-        """All ledgers, in ranges that never span directories. `op_timeout`: seconds for each listing."""
+        """Yield all ledger ids in ranges that never span directories. `op_timeout` limits each listing, in seconds."""
         scheme = (await self._layout.open()).scheme
         if await self._zk.exists(self._root) is None:
             raise NotInitialized(f"there is no cluster at {self._root}")
@@ -225,7 +224,7 @@ class ZooKeeperLedgers:
     async def _walk(
         self, tree: Tree, above: tuple[str, ...], op_timeout: float | None
     ) -> AsyncGenerator[list[int], None]:
-        """Ids below a directory, in non-empty lists, ascending."""
+        """Yield the ledger ids below a directory, in ascending, non-empty lists."""
         names = await self._listing("/".join((self._root, *above)), op_timeout)
         if len(above) == len(tree.widths) - 1:
             ids = sorted(tree.ledger_ids(above, names))

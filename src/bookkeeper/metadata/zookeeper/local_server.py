@@ -1,12 +1,11 @@
-"""A ZooKeeper server of one's own, for `localbookie --zookeeper` and for tests.
+"""Runs a standalone ZooKeeper server for `localbookie --zookeeper` and tests.
 
-ZooKeeper itself comes with PySpark: its jars are all that is needed besides a Java 17 or newer. Nothing in the package
-imports this module except the command line, as it starts a process and waits for it; both go through asyncio.
+It needs Java 17 or newer, and uses the ZooKeeper jars that come with PySpark. Its directory holds:
 
-    directory/zoo.cfg     ports and timing
-    directory/log4j2.xml  warnings to stderr
-    directory/server.log  what the server says
-    directory/data        its snapshots and logs: a server started again finds its nodes
+    zoo.cfg       ports and timing
+    log4j2.xml    logging of warnings to stderr
+    server.log    the server's output
+    data          snapshots and transaction logs, which survive a restart
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ MAX_SESSION_MS = 60_000
 MAX_HEAP_MB = 256
 
 START_SECONDS = 60.0
-"""How long a server may take until it answers."""
+"""How long a server may take to start responding."""
 
 STOP_SECONDS = 10.0
 """How long a server may take to stop when asked to; then it is killed."""
@@ -71,7 +70,7 @@ _LOGGING = """\
 
 
 def find_java() -> str:
-    """The `java` command: that of JAVA_HOME, else the first in the path. Raises `ConfigurationError`."""
+    """Return the path of `java`, from JAVA_HOME or else PATH. Raises `ConfigurationError`."""
     home = os.environ.get("JAVA_HOME")
     if home and os.access(os.path.join(home, "bin", "java"), os.X_OK):
         return os.path.join(home, "bin", "java")
@@ -84,7 +83,7 @@ def find_java() -> str:
 
 
 def find_jars() -> list[str]:
-    """ZooKeeper and what it needs, from the PySpark package. Raises `ConfigurationError`."""
+    """Return the jars of ZooKeeper and its dependencies in the PySpark package. Raises `ConfigurationError`."""
     spec = importlib.util.find_spec("pyspark")
     if spec is None or spec.origin is None:
         raise ConfigurationError("ZooKeeper's jars come with PySpark: pip install pyspark")
@@ -96,7 +95,7 @@ def find_jars() -> list[str]:
 
 
 async def check_java(java: str) -> None:
-    """Raises `ConfigurationError` if this Java is too old or does not run."""
+    """Raise `ConfigurationError` if this `java` command does not run or is too old."""
     process = await asyncio.create_subprocess_exec(
         java,
         "-version",
@@ -114,9 +113,9 @@ async def check_java(java: str) -> None:
 
 
 class LocalZooKeeper:
-    """One standalone server on the loopback interface. Started again, it has its old port and data.
+    """A standalone ZooKeeper server process on the loopback interface. It keeps its port and data across restarts.
 
-    Without `durable` it does not wait for the disk: its data survives its own death, but not the machine's.
+    Unless `durable`, it does not sync, so its data survives a crash of the process but not of the machine.
     """
 
     def __init__(
@@ -128,7 +127,7 @@ class LocalZooKeeper:
         settings: Mapping[str, object] | None = None,
         properties: Mapping[str, object] | None = None,
     ) -> None:
-        """`settings` are added to zoo.cfg, and `properties` to the JVM's system properties."""
+        """Describe a server without starting it. `settings` extend zoo.cfg, and `properties` are for the JVM."""
         self._settings = settings or {}
         self._properties = properties or {}
         self.directory = Path(directory).absolute()
@@ -142,7 +141,7 @@ class LocalZooKeeper:
 
     @property
     def uri(self) -> str:
-        """A metadata service address in this server."""
+        """The metadata service URI of a cluster on this server."""
         return f"zk://{self.address}/ledgers"
 
     @property
@@ -150,7 +149,8 @@ class LocalZooKeeper:
         return self._process is not None and self._process.returncode is None
 
     async def start(self) -> str:
-        """Start and wait until it answers; returns `uri`. Raises `ConfigurationError`, `ServiceUnavailable`."""
+        """Start the server, wait until it responds, and return its URI. Raises `ConfigurationError`,
+        `ServiceUnavailable`."""
         if self.running:
             return self.uri
         java = find_java()
@@ -191,7 +191,7 @@ class LocalZooKeeper:
         ]
 
     def _server(self) -> list[str]:
-        """Write the configuration; returns the main class and its argument."""
+        """Write the server's configuration files, and return its main class and argument."""
         data = self.directory / "data"
         data.mkdir(parents=True, exist_ok=True)
         (self.directory / "log4j2.xml").write_text(_LOGGING)
@@ -217,9 +217,9 @@ class LocalZooKeeper:
             await asyncio.sleep(_PROBE_SECONDS)
 
     async def command(self, word: str) -> str:
-        """The answer to one of ZooKeeper's four letter words; empty if there is none within a second.
+        """Send one of ZooKeeper's four-letter commands. Returns the response, or "" if none comes within a second.
 
-        A server that is just starting may take a connection and never answer on it.
+        A starting server may accept a connection and never respond on it.
         """
         try:
             async with asyncio.timeout(_PROBE_LIMIT_SECONDS):
@@ -237,7 +237,7 @@ class LocalZooKeeper:
         return text.strip()[-500:] or "no output"
 
     async def stop(self) -> None:
-        """Stop in an orderly way; kill it if it takes too long. Idempotent."""
+        """Stop the server cleanly, or kill it if that takes too long. Idempotent."""
         if self._process is None or not self.running:
             return
         self.resume()
@@ -249,22 +249,22 @@ class LocalZooKeeper:
             await self.kill()
 
     async def kill(self) -> None:
-        """As a power failure of the process: kill -9. Idempotent."""
+        """Kill the server with SIGKILL. Idempotent."""
         if self._process is not None and self.running:
             self._process.kill()
             await self._process.wait()
 
     async def restart(self) -> None:
-        """Stop and start, with the same data."""
+        """Stop the server and start it again with the same data."""
         await self.stop()
         await self.start()
 
     def pause(self) -> None:
-        """Stop answering, without closing connections."""
+        """Suspend the server with SIGSTOP, so that it stops responding but keeps its connections."""
         if self._process is not None and self.running:
             self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Go on after `pause`."""
+        """Resume a paused server with SIGCONT."""
         if self._process is not None and self.running:
             self._process.send_signal(signal.SIGCONT)

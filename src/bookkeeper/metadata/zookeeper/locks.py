@@ -1,16 +1,12 @@
-"""Ephemeral nodes that stand for a right, and end with the session: locks and votes (spec metadata §12.3,
-"Ephemerals").
+"""Tracks the ephemeral znodes that a session owns, such as locks and votes (spec metadata §12.3).
 
-Theory of operation
+Ownership ends when the node is released, when the session is lost, or when the session deadline passes, because the
+server may then have expired it. All three set `lost`, for good. If the session turns out to have survived, the node
+would still exclude everybody, so it is deleted. Until then its path cannot be claimed again, because the claim would
+mistake the old node for its own.
 
-A right ends when its owner gives it up, when the session is lost, or when the session is in doubt: the server may
-have ended it by its own clock, and another process may hold the right already. All three set `lost`. A right in doubt
-never comes back: if the session turns out to have survived, its node is still there and would keep all out, so
-it is deleted then. Until that is done the same path cannot be claimed here again, else the claim would mistake the
-old node for its own.
-
-Nodes are deleted only within the session that created them: in the next session the same path may be another owner's.
-So it may be when a deletion had no answer: it is tried again only if the node is still there, and ours.
+A node is deleted only within the session that created it, because the path may have another owner later. For the same
+reason, a deletion without a response is retried only if the node still belongs to this session.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class Right:
-    """One held ephemeral node."""
+    """An ephemeral znode that this client owns, with an event that is set when the ownership ends."""
 
     __slots__ = ("lost", "path", "session")
 
@@ -35,7 +31,7 @@ class Right:
         self.path = path
         self.session = session
         self.lost = asyncio.Event()
-        """Set when the right has ended, however it did."""
+        """Set once the node is released, or the session is lost or has passed its deadline."""
 
 
 def logged_size(path: str) -> int:
@@ -44,7 +40,7 @@ def logged_size(path: str) -> int:
 
 
 class _ByPath(UserDict[str, Right]):
-    """Rights by path, with the sum of their `logged_size`."""
+    """Owned ephemeral nodes by path, with the sum of their `logged_size`."""
 
     size = 0
 
@@ -58,21 +54,21 @@ class _ByPath(UserDict[str, Right]):
 
 
 class Rights:
-    """The rights of one kind that this session holds."""
+    """Creates, releases and cleans up one session's ephemeral nodes of one kind, such as locks or votes."""
 
     def __init__(self, zk: ZooKeeper, tasks: TaskScope) -> None:
         self._zk = zk
         self._tasks = tasks
         self._held = _ByPath()  # in order of acquisition
-        self._doubted = _ByPath()  # lost by doubt, node perhaps still there
+        self._doubted = _ByPath()  # no longer owned, but possibly not deleted yet
 
     @property
     def size(self) -> int:
-        """The `logged_size` of all nodes that may exist."""
+        """The bytes that ZooKeeper may have to log for these nodes when the session ends."""
         return self._held.size + self._doubted.size
 
     async def claim(self, path: str, data: bytes) -> Right | None:
-        """Create the node and hold it; None if another client holds it. Raises `NoNode` (parent), `SessionLost`."""
+        """Create an ephemeral node, or return None if it has another owner. Raises `NoNode` (parent), `SessionLost`."""
         if self.knows(path):
             return None
         try:
@@ -80,14 +76,14 @@ class Rights:
         except NodeExists as error:
             stat = await self._zk.exists(path) if error.after_unknown else None
             if stat is None or not self._zk.owns(stat) or self.knows(path):
-                return None  # `knows`: it is another task's of this process
+                return None  # if it is known, another task of this process owns it
         except asyncio.CancelledError:
             self.disown(path)
             raise
         return self.hold(path)
 
     def hold(self, path: str) -> Right:
-        """Hold a node that was just created. Raises `SessionLost` if the session is in doubt already."""
+        """Start tracking an ephemeral node that was just created. Raises `SessionLost` past the session deadline."""
         try:
             right = self._held[path] = Right(path, self._zk.session)
         except SessionLost:
@@ -96,11 +92,11 @@ class Rights:
         return right
 
     def knows(self, path: str) -> bool:
-        """Whether a node is held here, or about to be deleted."""
+        """Return whether this session owns the node, or is about to delete it."""
         return path in self._held or path in self._doubted
 
     def disown(self, path: str) -> None:
-        """A node that may have been created for a caller that is gone: remove it."""
+        """Delete an ephemeral node in the background, because it may exist but no caller wants it."""
         session = self._zk.session_in_any_state()
         if session is None or self._zk.closed():
             return  # it goes with the session
@@ -110,7 +106,8 @@ class Rights:
             self._tasks.spawn(self._clean_up(right), name="drop-disowned")
 
     async def release(self, right: Right) -> None:
-        """Give up. A right already lost is left alone. After a failure its node is seen to later."""
+        """Delete an owned node, unless it is already lost. After a failure, the deletion is retried in the
+        background."""
         if right.lost.is_set() or self._held.get(right.path) is not right:
             return
         try:
@@ -125,7 +122,7 @@ class Rights:
                 self.forget(right)
 
     def forget(self, right: Right) -> None:
-        """The node is gone, or is no longer of interest."""
+        """Stop tracking a node and flag it as lost, without deleting it."""
         self._held.pop(right.path, None)
         right.lost.set()
 
@@ -143,7 +140,7 @@ class Rights:
             right.lost.set()
 
     def session_connected(self) -> None:
-        """Doubted rights of a session that has survived: delete their nodes."""
+        """Delete the nodes that were abandoned during a disconnection, now that the session has survived it."""
         for right in list(self._doubted.values()):
             self._tasks.spawn(self._clean_up(right), name="drop-doubted")
 
@@ -156,6 +153,6 @@ class Rights:
             pass
         except MetadataError as error:
             log.warning("%s stays until the session ends: %s", right.path, error)
-            return  # still doubted: it cannot be claimed here
+            return  # the path stays blocked in this process
         if self._doubted.get(right.path) is right:
             del self._doubted[right.path]

@@ -1,15 +1,13 @@
-"""Members, the ephemeral nodes of the record tree, and the sessions that own them (spec metadata §12.3).
+"""Creates the record tree's ephemeral nodes, spread over as many sessions as they need (spec metadata §12.3).
 
 When a session ends, ZooKeeper logs all its ephemeral paths in one transaction. A server cannot read back a transaction
-above twice `jute.maxbuffer`, and then fails to start. So the members of one session stay below a budget, and further
-ones go to *overflow sessions*. These only own members: each is lost on its own, and all end with the driver.
+above twice `jute.maxbuffer`, and then fails to start. So the nodes of one session stay below a budget, and further ones
+go to *overflow sessions*. Each of those can be lost on its own, and all end with the driver.
 
-A member whose creation had an unknown outcome is looked for among the nodes of this session before another one is
-made. In each directory only one is made at a time, so that what another task has just created is not taken for
-forgotten.
+After a creation with an unknown outcome, the session's untracked nodes in that directory are deleted before the retry.
+Creations in one directory are serialized, so that another task's new node is not taken for a leftover.
 
-Members are numbered by ZooKeeper, with the count of creations below their directory. A name that states its session
-must state the one that it belongs to; if another session began while it was created, it is given up and made again.
+A name that contains a session id must name its owner. If the session changed during the creation, it is repeated.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from .session.client import NoNode, SessionObserver, ZooKeeper, driver_closed
 from .session.watching import Pacer
 
 BUDGET_SHARE = 0.75
-"""The share of `zkJuteMaxBuffer` for one session's members. The rest is for its registrations and repair locks."""
+"""The share of `zkJuteMaxBuffer` for one session's tree nodes. The rest is for registrations and repair locks."""
 
 MAX_SESSIONS = 32
 """By default, enough for 20,000 paths of 1,200 bytes. A server accepts 60 connections from one address."""
@@ -36,7 +34,7 @@ _SEQUENCE_NUMBER = "0" * 10
 
 
 class Members:
-    """Creates each member in the first session that has room for its path."""
+    """Creates each ephemeral node in the first session that has room for its path, and opens sessions as needed."""
 
     def __init__(
         self,
@@ -55,7 +53,8 @@ class Members:
         """The driver's own session, and then the overflow sessions."""
 
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
-        """See `RecordTree.enter`."""
+        """Create an ephemeral sequential node in a session with room for it (implements
+        `RecordTree.create_ephemeral`)."""
         size = logged_size(f"{directory}/{name(_WIDEST_SESSION_ID)}{_SEQUENCE_NUMBER}")
         while (session := self._with_room(size)) is None:
             async with self._opening:
@@ -97,7 +96,7 @@ class Members:
 
 
 class MemberSession:
-    """The members that one client's session owns. It is the `SessionObserver` of an overflow session."""
+    """Creates and tracks the record tree's ephemeral nodes of one session. It also observes an overflow session."""
 
     def __init__(self, client: Callable[[SessionObserver], ZooKeeper], tasks: TaskScope, pacer: Pacer) -> None:
         self.zk = client(self)
@@ -107,18 +106,18 @@ class MemberSession:
         self._tasks = tasks
         self._pacer = pacer
         self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By directory: the lock under which a member is created, for as long as a task holds or awaits it."""
+        """The lock that serializes creations in each directory, while a task holds or awaits it."""
 
     @property
     def size(self) -> int:
-        """The bytes that ZooKeeper may have to log for these members when the session ends."""
+        """The bytes that ZooKeeper may have to log for this session's ephemeral nodes when it ends."""
         return self.rights.size + self.reserved
 
     def connected(self) -> None:
         self.rights.session_connected()
 
     def suspended(self) -> None:
-        """Members stay valid until the session is in doubt."""
+        """Ignore a disconnection: the nodes stay valid until the session deadline passes."""
 
     def in_doubt(self) -> None:
         self.zk.accept_older_servers()
@@ -160,7 +159,7 @@ class MemberSession:
             await self._drop_forgotten(directory)
 
     async def _drop_forgotten(self, directory: str) -> None:
-        """Delete this session's members in a directory that no caller holds."""
+        """Delete this session's ephemeral nodes in a directory that no caller owns."""
         async with self._entering.setdefault(directory, asyncio.Lock()):
             try:
                 names, _ = await self.zk.children(directory)
@@ -174,7 +173,7 @@ class MemberSession:
 
 
 class ZooKeeperMember:
-    """See `metadata.tree.Member`."""
+    """A handle on an ephemeral znode of the record tree (implements `EphemeralNode`)."""
 
     def __init__(self, members: Rights, right: Right) -> None:
         self.path = right.path

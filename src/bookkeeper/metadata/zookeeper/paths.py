@@ -1,4 +1,4 @@
-"""Node paths of ledgers and of under-replication marks, both ways (spec metadata §5.1, §9.1). Pure.
+"""Converts between ledger ids and the znode paths of ledgers and marks (spec metadata §5.1, §9.1). No I/O.
 
 With s10 and s19 the ledger id in 10 and 19 decimal digits, below the ledgers root:
 
@@ -35,7 +35,7 @@ SPECIAL_NODES = (
     "idgen-long",
     "disableHealthCheck",
 )
-"""Names below the root that are no ledgers; besides them every `ID-...`."""
+"""The children of the root that are not ledgers, in addition to every `ID-...`."""
 
 _FLAT_DIGITS = 10
 _MOST_DIGITS = len(str(MAX_LEDGER_ID))
@@ -47,7 +47,7 @@ def is_special(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """One family of ledger paths: directories of the given numbers of digits, then `L` and the last digits."""
+    """A mapping of ledger ids to paths: directories with the given numbers of digits, then `L` and the last digits."""
 
     widths: tuple[int, ...]
     limit: int
@@ -58,7 +58,7 @@ class Tree:
         return sum(self.widths)
 
     def path(self, ledger_id: int) -> str:
-        """Path below the root. Raises `LedgerIdOverflow`."""
+        """Return a ledger's path relative to the root. Raises `LedgerIdOverflow`."""
         if not 0 <= ledger_id < self.limit:
             raise LedgerIdOverflow(f"ledger id {ledger_id} does not fit this layout: ids are below {self.limit}")
         text = str(ledger_id).zfill(self.digits)
@@ -69,11 +69,11 @@ class Tree:
         return "/".join([*parts, "L" + text[start:]])
 
     def is_directory(self, name: str, level: int) -> bool:
-        """Whether a name can be a directory of this tree, `level` levels below the root."""
+        """Return whether a name is valid for a ledger directory `level` levels below the root."""
         return len(name) == self.widths[level] and name.isascii() and name.isdecimal()
 
     def ledger_id(self, parts: tuple[str, ...]) -> int | None:
-        """The ledger of a path, given by its names; None if it is none of this tree."""
+        """Return the ledger id for the components of a path, or None if the path does not fit this mapping."""
         *directories, leaf = parts
         if len(parts) != len(self.widths):
             return None
@@ -83,7 +83,7 @@ class Tree:
         return found[0] if found else None
 
     def ledger_ids(self, directories: Sequence[str], names: Iterable[str]) -> list[int]:
-        """The ledgers among the names in a lowest directory of this tree, in the order of the names."""
+        """Convert the names in a leaf directory to ledger ids, in the same order, and skip other names."""
         least = most = 1 + self.widths[-1]
         if not directories:
             most = 1 + _MOST_DIGITS
@@ -104,23 +104,23 @@ LONG_TREE = Tree((3, 4, 4, 4, 4), MAX_LEDGER_ID + 1)
 
 @dataclass(frozen=True, slots=True)
 class PathScheme:
-    """How a ledger manager names ledgers: one tree, or the short one and then the long one."""
+    """The paths of a ledger manager: one mapping of ids, or the short one followed by the long one."""
 
     trees: tuple[Tree, ...]
     parent: re.Pattern[str]
-    """Names directly below the root under which, or as which, there are ledgers."""
+    """Matches the children of the root that are ledgers or contain them."""
     prunes: bool
-    """Whether directories go with their last ledger."""
+    """Whether a directory is deleted with its last ledger."""
 
     def path(self, ledger_id: int) -> str:
-        """Path below the root. Raises `LedgerIdOverflow`."""
+        """Return a ledger's path relative to the root. Raises `LedgerIdOverflow`."""
         for tree in self.trees[:-1]:
             if ledger_id < tree.limit:
                 return tree.path(ledger_id)
         return self.trees[-1].path(ledger_id)
 
     def ledger_id(self, path: str) -> int | None:
-        """The ledger of a path below the root; None if it is none."""
+        """Return the ledger id for a path relative to the root, or None if it is not a ledger's path."""
         parts = tuple(path.split("/"))
         for tree in self.trees:
             found = tree.ledger_id(parts)
@@ -142,17 +142,17 @@ _MARK = re.compile(r"urL(\d{10,19})", re.ASCII)
 
 
 def mark_name(ledger_id: int) -> str:
-    """Name of a ledger's mark and of its lock."""
+    """Return the znode name of a ledger's under-replication mark and of its lock."""
     return f"urL{ledger_id:010d}"
 
 
 def mark_path(ledger_id: int) -> str:
-    """Path of a mark below `underreplication/ledgers`."""
+    """Return the path of a ledger's under-replication mark, relative to `underreplication/ledgers`."""
     text = f"{ledger_id:016x}"
     return f"{text[:4]}/{text[4:8]}/{text[8:12]}/{text[12:]}/{mark_name(ledger_id)}"
 
 
 def mark_ledger_id(name: str) -> int | None:
-    """The ledger of a mark's name; None if it is none."""
+    """Return the ledger id in the name of an under-replication mark, or None for another name."""
     match = _MARK.fullmatch(name)
     return int(match[1]) if match and mark_name(int(match[1])) == name else None

@@ -1,11 +1,10 @@
-"""The bookie's side of registration: one ephemeral node per bookie and mode (spec metadata §7.4).
+"""Registers bookies in ZooKeeper, with one ephemeral znode per bookie and mode (spec metadata §7.4).
 
     available/<bookie id>            a writable bookie
     available/readonly/<bookie id>   a read-only one
 
-A bookie that changes to read-only appears there first and leaves the writable list after that, so it is always in one
-of the two. A node of another session is in the way of a quick restart until that session has timed out: `register`
-waits twice our own session timeout for that.
+A bookie that becomes read-only creates the new node before it deletes the old one, so it is always listed. After a
+quick restart, the previous session's node still exists, and `register` waits two session timeouts for it to expire.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ WAIT_MARGIN_SECONDS = 1.0
 
 
 class ZooKeeperRegistry:
-    """Registers this process's bookies (`BookieRegistry`)."""
+    """Registers this process's bookies as ephemeral znodes (implements `BookieRegistry`)."""
 
     def __init__(self, zk: ZooKeeper, wait_seconds: float, tasks: TaskScope, pacer: Pacer) -> None:
         self._tasks = tasks
@@ -63,7 +62,8 @@ class ZooKeeperRegistry:
             await self._delete(self._path(bookie_id, Mode.WRITABLE))
 
     async def _follow_instance(self, known: Instance) -> None:
-        """Registrations end with their cluster: clients of another cluster must not be sent to these bookies."""
+        """Withdraw the registrations when the instance id changes, so that another cluster's clients do not use
+        them."""
         failures = 0
         while not self._zk.closed():
             outdated = self._zk.instance_outdated
@@ -89,13 +89,16 @@ class ZooKeeperRegistry:
             await self._create_directories()
 
     async def _create_directories(self) -> None:
-        """Pulsar initialises a cluster with an instance id only."""
+        """Create the registration directories, which are missing in a cluster that Pulsar initialised."""
         if not self._zk.pin.instance_id:
             raise NotInitialized(f"there is no cluster: {self._available} is missing") from None
         await self._zk.ensure(self._readonly)
 
     async def _claim(self, path: str, data: bytes) -> None:
-        """Create the node, or find it ours; another session's node has time to go from when it is first seen."""
+        """Create a registration znode, unless this session has it. If another session does, wait for that to expire.
+
+        Raises `AlreadyRegistered` if it does not.
+        """
         subscription = Subscription(self._zk, path)
         clock = asyncio.get_running_loop().time
         deadline: float | None = None
@@ -113,14 +116,14 @@ class ZooKeeperRegistry:
                 elif clock() >= deadline:
                     raise AlreadyRegistered(f"{path} belongs to another live process")
                 else:
-                    with contextlib.suppress(TimeoutError):  # then it is looked at a last time
+                    with contextlib.suppress(TimeoutError):  # then check one last time
                         async with asyncio.timeout(deadline - clock()):
                             await subscription.changed()
         finally:
             subscription.close()
 
     async def _create(self, path: str, data: bytes) -> bool:
-        """False if the caller must look again: the node exists, perhaps as ours, or its parent was missing."""
+        """Try to create a registration znode. Returns False if it exists or its parent was missing."""
         try:
             await self._zk.create(path, data, ephemeral=True)
         except NodeExists:
@@ -131,7 +134,7 @@ class ZooKeeperRegistry:
         return True
 
     async def _delete(self, path: str) -> None:
-        with contextlib.suppress(NoNode):  # nothing to take back
+        with contextlib.suppress(NoNode):  # already unregistered
             await self._zk.delete(path)
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
@@ -149,7 +152,7 @@ class ZooKeeperRegistry:
         return lambda: self._listeners.pop(key, None) and None
 
     def session_lost(self) -> None:
-        """Tell the listeners, if there was a registration to lose."""
+        """Notify the listeners that the registration was lost, if a bookie was registered."""
         if self.registered:
             for callback in list(self._listeners.values()):
                 callback()

@@ -15,7 +15,7 @@ from .session.client import NodeExists, NoNode, ZooKeeper
 
 
 class ZooKeeperRestores:
-    """Component `restores`."""
+    """Exports and imports ledgers, and resets the instance id and the id counter (implements `RestoreStore`)."""
 
     id_warning: str | None = None
 

@@ -11,7 +11,7 @@ from ...errors import ConfigurationError
 
 @dataclass(frozen=True, slots=True)
 class ZooKeeperSettings:
-    """What a session and its parts need to know. Times in milliseconds."""
+    """The settings of the ZooKeeper driver and its session. Times are in milliseconds."""
 
     timeout_ms: int = 10000
     """zkTimeout: session timeout asked for; also the time limit of `open` and of one request."""
@@ -20,16 +20,15 @@ class ZooKeeperSettings:
     backoff_max_ms: int = 10000
     """zkRetryBackoffMaxMs"""
     retry_limit: int = 2**31 - 1
-    """zkRetryBackoffMaxRetries: how often an operation without an answer is tried again."""
+    """zkRetryBackoffMaxRetries: how often an operation without a response is retried."""
     requests_per_second: float = 0
     """zkRequestRateLimit; 0: no limit."""
     tasks_per_second: float = 0
     """zkReplicationTaskRateLimit: under-replicated ledgers handed out by `get`; 0: no limit."""
     max_in_flight: int = 64
-    """zkMaxOutstandingRequests: requests under way at once; the others wait. kazoo blocks above about 270."""
+    """zkMaxOutstandingRequests: the most requests in flight. kazoo blocks above about 270."""
     max_packet: int = 1_048_575
-    """zkJuteMaxBuffer: the servers' `jute.maxbuffer`, the largest request that they take, in bytes. They drop the
-    connection at a larger one, so it is not sent."""
+    """zkJuteMaxBuffer: the servers' `jute.maxbuffer`. They drop the connection on a larger request, so none is sent."""
     secure: bool = False
     """zkEnableSecurity: nodes belong to their creator."""
     address_tracking: bool = True
@@ -43,7 +42,7 @@ class ZooKeeperSettings:
 
     @classmethod
     def from_mapping(cls, conf: Mapping[str, Any]) -> Self:
-        """Read the keys of a configuration; missing and None give the defaults. Raises `ConfigurationError`."""
+        """Build the settings from configuration keys, with defaults for unset ones. Raises `ConfigurationError`."""
 
         def number(key: str, default: float) -> float:
             value = conf.get(key)

@@ -1,4 +1,4 @@
-"""The tree of records in ZooKeeper (`metadata.tree`): paths are those of nodes, from the server's root."""
+"""Implements the record hierarchy of `metadata.tree` in ZooKeeper, where a record's path is its znode's path."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ LONG_LISTING = 500
 """From this many children on, a further request costs less than listing them again."""
 
 READ_AT_ONCE = 1_000
-"""Reads that wait side by side; fewer are on their way to the server (`zkMaxOutstandingRequests`)."""
+"""The reads that `get_many` starts concurrently. `zkMaxOutstandingRequests` bounds those in flight."""
 
 _REFUSALS: tuple[tuple[type[Refused], type[RecordRefused], str], ...] = (
     (NoNode, NoSuchRecord, "there is no record {}"),
@@ -63,7 +63,7 @@ _REFUSALS: tuple[tuple[type[Refused], type[RecordRefused], str], ...] = (
 
 
 class ZooKeeperTree(RecordTree):
-    """Component `tree`."""
+    """Implements `RecordTree` with znodes and ZooKeeper's transactions."""
 
     def __init__(self, zk: ZooKeeper, max_packet: int, members: Members, pacer: Pacer) -> None:
         self.limits = TransactionLimits(bytes=max_packet - REQUEST_OVERHEAD, overhead=zk.operation_overhead)
@@ -136,7 +136,8 @@ class ZooKeeperTree(RecordTree):
         return written
 
     async def _recognise(self, operations: Sequence[Operation], conflict: RecordRefused) -> Written:
-        """After an attempt with unknown outcome and a refusal: was it ours? Raises the refusal if not."""
+        """Return the written versions if an earlier attempt without a response was applied. Otherwise raise
+        `conflict`."""
         if not leaves_a_record(operations):
             raise ServiceUnavailable(f"the outcome of the transaction is unknown: {conflict}", maybe_applied=True)
         paths = list(would_leave(operations))
@@ -177,7 +178,7 @@ class ZooKeeperTree(RecordTree):
     async def _follow(
         self, path: str, subscription: Subscription, look: Callable[[], Awaitable[tuple[object, T]]]
     ) -> AsyncGenerator[T, None]:
-        """What `look` sees, now and whenever its first part has changed, until the driver is closed."""
+        """Yield the value that `read` returns, now and whenever its version changes, until the driver is closed."""
         seen: object = None
         failures = 0
         try:
@@ -197,7 +198,7 @@ class ZooKeeperTree(RecordTree):
         finally:
             subscription.close()
 
-    # --- members ---
+    # --- ephemeral nodes ---
 
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
         return await self._members.enter(check_path(directory), name, data)
@@ -217,7 +218,7 @@ def _listing(names: Sequence[str], stat: Stat) -> Listing:
 
 
 def _refusal(refused: Refused, operation: Operation) -> RecordRefused:
-    """What it means in the contract. A missing node is the record itself, or the parent of one to be created."""
+    """Translate a ZooKeeper error to the record tree's. For a create, the missing node is the parent."""
     for kind, error, text in _REFUSALS:
         if isinstance(refused, kind):
             missing_parent = kind is NoNode and isinstance(operation, Create)

@@ -1,1 +1,1 @@
-"""Under-replication as nodes (spec metadata §9)."""
+"""The znodes of autorecovery: under-replication marks, locks, settings and the auditor election (spec metadata §9)."""

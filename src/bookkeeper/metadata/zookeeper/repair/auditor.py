@@ -1,11 +1,10 @@
-"""Election of the auditor: the oldest vote wins (spec metadata §9.5).
+"""Elects the auditor in ZooKeeper: the oldest vote wins (spec metadata §9.5).
 
-    underreplication/auditorelection             the vote of the last one elected, for people to read
-    underreplication/auditorelection/V_<number>  a candidate (ephemeral, sequential)
+    underreplication/auditorelection             the last winner's vote, for information
+    underreplication/auditorelection/V_<number>  a candidate's vote (ephemeral, sequential)
 
-A candidate that is not first waits for the vote just before its own to go, then looks again: so an election wakes one
-process, not all. A vote whose creation had an unknown outcome is looked for among the votes of this session before
-another one is made, else a forgotten vote would win the election with no auditor behind it.
+Each candidate watches only the vote before its own, so an election wakes one process. After a creation with an unknown
+outcome, this session's untracked votes are deleted. Such a vote could otherwise win with no auditor behind it.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ PREFIX = "V_"
 
 
 class ZooKeeperLeadership:
-    """Being the auditor (`Leadership`)."""
+    """The leadership of the elected auditor, held through its vote (implements `Leadership`)."""
 
     def __init__(self, election: ZooKeeperAuditorElection, right: Right, watcher: asyncio.Task[None]) -> None:
         self.lost = right.lost
@@ -42,7 +41,7 @@ class ZooKeeperLeadership:
 
 
 class ZooKeeperAuditorElection:
-    """Elects one auditor per cluster (`AuditorElection`)."""
+    """Elects one auditor per cluster by ephemeral sequential znodes (implements `AuditorElection`)."""
 
     def __init__(self, zk: ZooKeeper, tasks: TaskScope, pacer: Pacer) -> None:
         self._zk = zk
@@ -96,7 +95,7 @@ class ZooKeeperAuditorElection:
                 continue
 
     async def _drop_forgotten(self) -> None:
-        """Votes of this session that this object does not know."""
+        """Delete this session's untracked votes, which a creation without a response may have left."""
         for name in await self._names():
             path = f"{self._directory}/{name}"
             stat = await self._zk.exists(path)
@@ -104,7 +103,7 @@ class ZooKeeperAuditorElection:
                 self.votes.disown(path)
 
     async def _names(self) -> list[str]:
-        """Votes, oldest first."""
+        """List the znode names of all votes, oldest first."""
         try:
             names, _ = await self._zk.children(self._directory, sync=True)
         except NoNode:
@@ -112,7 +111,7 @@ class ZooKeeperAuditorElection:
         return sorted((name for name in names if name.startswith(PREFIX)), key=_number)
 
     async def _wait_elected(self, vote: Right) -> bool:
-        """True when our vote is the oldest; False when it is gone, so that another one is needed."""
+        """Wait until the vote is the oldest. Returns False if it is lost first, so that the caller must vote again."""
         own = vote.path.rpartition("/")[2]
         while not vote.lost.is_set():
             names = await self._names()
@@ -126,7 +125,7 @@ class ZooKeeperAuditorElection:
         return False
 
     async def _until_gone(self, path: str, vote: Right) -> None:
-        """Until a vote is gone, or ours is lost: trouble with the session wakes every subscription."""
+        """Wait until the vote at `path` is deleted or our own `vote` is lost. Session events wake this wait too."""
         subscription = Subscription(self._zk, path)
         try:
             while not vote.lost.is_set() and await subscription.stat() is not None:
@@ -135,7 +134,7 @@ class ZooKeeperAuditorElection:
             subscription.close()
 
     async def _watch_own(self, vote: Right) -> None:
-        """Leadership ends when the vote is deleted."""
+        """Watch the auditor's vote, and flag its leadership as lost once the vote is deleted."""
         subscription = Subscription(self._zk, vote.path)
         failures = 0
         try:

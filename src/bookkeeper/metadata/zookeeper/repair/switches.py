@@ -1,10 +1,9 @@
-"""Cluster-wide switches and values of repair, beside its marks (spec metadata §9.4).
+"""Stores the cluster-wide settings of autorecovery below `underreplication` (spec metadata §9.4).
 
-| node below `underreplication` | what |
-|---|---|
-| `disable` | re-replication is off while it exists |
-| `lostBookieRecoveryDelay` | seconds, text; open to all |
-| `checkallledgersctime`, `placementpolicycheckctime`, `replicascheckctime` | when the auditor last did that check |
+disable                     re-replication is off while this exists
+lostBookieRecoveryDelay     decimal seconds
+repairOrder                 the auditor's list of urgent ledgers
+<check>ctime                when the auditor last ran each periodic check
 """
 
 from __future__ import annotations
@@ -19,7 +18,8 @@ from ..session.watching import Pacer, Subscription
 
 
 class RepairSwitches:
-    """The part of `UnderreplicationStore` that is about no ledger in particular."""
+    """The cluster-wide part of `UnderreplicationStore`: the disable flag, recovery delay, repair order and check
+    times."""
 
     def __init__(self, zk: ZooKeeper, pacer: Pacer) -> None:
         self._zk = zk
@@ -28,7 +28,7 @@ class RepairSwitches:
         self._base = base
         self._disable = base + "/disable"
         self._delay = base + "/lostBookieRecoveryDelay"
-        self._seen_enabled: Subscription | None = None  # workers ask for every ledger: a watch answers
+        self._seen_enabled: Subscription | None = None  # cached by a watch, because workers ask for every ledger
 
     async def enable(self) -> None:
         try:
@@ -66,7 +66,7 @@ class RepairSwitches:
         self._seen_enabled = subscription
 
     async def init_lost_bookie_recovery_delay(self, seconds: int) -> bool:
-        """Set the delay unless it is set; False if it is."""
+        """Store the initial `lostBookieRecoveryDelay`. Returns False if it is already set."""
         await self._zk.ensure(self._base)
         try:
             await self._zk.create(self._delay, encode_delay(seconds))
@@ -78,7 +78,7 @@ class RepairSwitches:
         await self._put(self._delay, encode_delay(seconds))
 
     async def _put(self, path: str, data: bytes) -> None:
-        """Overwrite or create."""
+        """Write a znode, and create it if it is missing."""
         while True:
             try:
                 await self._zk.set(path, data)
@@ -93,7 +93,7 @@ class RepairSwitches:
                 continue  # another client wrote it meanwhile
 
     async def get_lost_bookie_recovery_delay(self) -> int:
-        """Raises `NotInitialized` if it was never set."""
+        """Return `lostBookieRecoveryDelay` in seconds. Raises `NotInitialized` if it was never set."""
         try:
             data, _ = await self._zk.get(self._delay)
         except NoNode:
@@ -103,7 +103,7 @@ class RepairSwitches:
         return parse_delay(data)
 
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
-        """The delay, if it is set, and each setting of it, of an equal value too."""
+        """Yield `lostBookieRecoveryDelay` if it is set, and again after every write, even of an equal value."""
         subscription = Subscription(self._zk, self._delay)
         seen = -1
         failures = 0

@@ -1,24 +1,17 @@
-"""Which ledgers need repair, and who repairs them (spec metadata §9.1 to §9.4).
+"""Stores under-replication marks and replication locks below `underreplication` (spec metadata §9.1 to §9.4).
 
-Below `underreplication`:
+    LAYOUT                               the format of this subtree
+    ledgers/hhhh/hhhh/hhhh/hhhh/urL...   a mark, which lists a ledger's lost replicas
+    locks/urL...                         ephemeral; a worker is repairing this ledger
 
-| node | what |
-|---|---|
-| `LAYOUT` | what kind of subtree this is |
-| `ledgers/hhhh/hhhh/hhhh/hhhh/urL...` | a mark: the ledger's lost replicas |
-| `locks/urL...` (ephemeral) | a worker repairs this ledger |
+Each mark has its last directory to itself, and both are created and deleted together. Higher directories are deleted
+with their last mark.
 
-Theory of operation
+Workers search the marks in random order to avoid contention. A worker creates the lock and then reads the mark again,
+because it may have been deleted or changed. `mark_replicated` deletes only that version, so a newer report stays.
 
-A mark has the last directory to itself (its name is the end of the ledger's id): the two come and go together.
-
-A worker looks for a marked ledger in random order, so that many workers do not meet; creates its lock; and looks at
-the mark once more under the lock: it may be gone (repaired a moment ago) or changed. The version seen then is the one
-that `mark_replicated` deletes: if the ledger is marked again meanwhile, the mark stays. The directories above a
-deleted mark go with their last mark, and marking puts them back.
-
-`poll` reads every directory as it is now. `get` waits, so it may use listings it has from earlier: each is kept until
-its watch fires, and any firing wakes it up. A worker that waits costs the server nothing.
+`poll` lists every directory afresh. `get` uses listings that are cached until their watches fire, so a waiting worker
+sends no requests.
 """
 
 from __future__ import annotations
@@ -50,10 +43,10 @@ _NOT_LOCKED_THROUGH_A_MARK: Version = -1
 Ids = list[int]
 
 MOST_SEEN = 20
-"""Marked ledgers that are remembered from one walk over the marks: the more, the likelier others have them by then."""
+"""The marked ledgers to remember from one search. With more, other workers would often have taken them first."""
 
 Names = Callable[[str], Awaitable[Sequence[str]]]
-"""Lists a directory; one that is not there is empty."""
+"""Lists a directory. A missing one counts as empty."""
 
 
 def in_random_order(names: Sequence[str], random: Random) -> Iterator[str]:
@@ -66,7 +59,7 @@ def in_random_order(names: Sequence[str], random: Random) -> Iterator[str]:
 
 
 class ZooKeeperLedgerLock:
-    """A held lock (`LedgerLock`)."""
+    """A held replication lock on a ledger (implements `LedgerLock`)."""
 
     def __init__(self, store: ZooKeeperUnderreplication, ledger_id: int, right: Right, mark_version: Version) -> None:
         self.ledger_id = ledger_id
@@ -94,7 +87,7 @@ class ZooKeeperLedgerLock:
 
 
 class ZooKeeperUnderreplication(RepairSwitches):
-    """Marks and locks, and the switches beside them (`UnderreplicationStore`)."""
+    """Stores under-replication marks and replication locks in ZooKeeper (implements `UnderreplicationStore`)."""
 
     def __init__(
         self, zk: ZooKeeper, settings: ZooKeeperSettings, runtime: Runtime, tasks: TaskScope, records: ZooKeeperLedgers
@@ -110,12 +103,12 @@ class ZooKeeperUnderreplication(RepairSwitches):
         self._locks = self._base + "/locks"
         self.locks = Rights(zk, tasks)
         self._listings = Listings(zk)
-        self._seen: Ids = []  # marked when they were seen, and not locked; to be tried
+        self._seen: Ids = []  # candidates from the last search
         self._opened = False
         self._rate = RateLimit(runtime, settings.tasks_per_second)
 
     async def _open(self) -> None:
-        """Make the subtree, or check that it is of our kind. Raises `UnderreplicationIncompatible`."""
+        """Create the under-replication znodes, or check their layout. Raises `UnderreplicationIncompatible`."""
         if self._opened:
             return
         await self._zk.ensure(self._base)
@@ -150,7 +143,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
                     return None
 
     async def _add_to_mark(self, path: str, ledger_id: int, missing: Sequence[str]) -> bool:
-        """Add replicas to an existing mark; False if it changed or went meanwhile."""
+        """Add lost replicas to a ledger's existing mark. Returns False if it was changed or deleted concurrently."""
         try:
             data, stat = await self._zk.get(path)
             known = parse_mark(data, ledger_id)
@@ -184,7 +177,10 @@ class ZooKeeperUnderreplication(RepairSwitches):
                         yield mark
 
     async def _marked_below(self, directories: Sequence[str], level: int) -> AsyncGenerator[Ids, None]:
-        """Marked ledgers in ascending pages. Directories are listed concurrently, since each mark has its own."""
+        """Yield the ids of the under-replicated ledgers below these directories, in ascending pages.
+
+        Directories are listed concurrently, because each mark has its own.
+        """
         for start in range(0, len(directories), AT_ONCE):
             part = directories[start : start + AT_ONCE]
             listings = await concurrently(map(self._names, part))
@@ -203,9 +199,9 @@ class ZooKeeperUnderreplication(RepairSwitches):
             return ()
 
     async def delete_mark(self, ledger_id: int, version: Version, right: Right) -> bool:
-        """Delete a mark that still has this version, together with its lock, and directories that became empty.
+        """Delete a ledger's under-replication mark at this version, with its lock and any emptied directories.
 
-        True if the mark is gone. Otherwise, and where its directory holds something else, the lock is still there.
+        Returns whether the mark was deleted. The lock remains if it was not, or if its directory has other children.
         """
         path = self._mark(ledger_id)
         directory = path.rpartition("/")[0]
@@ -224,7 +220,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         return True
 
     async def _delete_mark_alone(self, path: str, version: Version) -> bool:
-        """Delete a mark but not its directory, which has other children. Returns whether it was deleted."""
+        """Delete an under-replication mark but not its directory, which has other children. Returns whether it did."""
         try:
             await self._zk.delete(path, version)
         except NoNode as error:
@@ -266,14 +262,14 @@ class ZooKeeperUnderreplication(RepairSwitches):
                 await self._listings.changed_since(seen)
 
     async def _complete(self) -> bool:
-        """Whether the directories are there; formatting the cluster removes them."""
+        """Return whether the directories of marks and locks still exist. Formatting the cluster deletes them."""
         for path in (self._ledgers, self._locks):
             if await self._zk.exists(path) is None:
                 self._opened = False
         return self._opened
 
     async def _search(self, names: Names) -> ZooKeeperLedgerLock | None:
-        """Lock some marked ledger. Those that were seen beside it are tried by the next search, before it walks."""
+        """Find and lock an under-replicated ledger, or return None. Other candidates are kept for the next search."""
         passed: set[int | None] = set()
         while True:
             while self._seen:
@@ -291,7 +287,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
     async def _look_below(
         self, directory: str, level: int, names: Names, skipped: Collection[int | None], found: Ids
     ) -> None:
-        """Collect up to `MOST_SEEN` marked ledgers below a directory in `found`, in random order."""
+        """Add up to `MAX_CANDIDATES` under-replicated ledgers below a directory to `found`, in random order."""
         for name in in_random_order(await names(directory), self._random):
             if len(found) >= MOST_SEEN:
                 return

@@ -1,1 +1,1 @@
-"""One ZooKeeper session behind coroutines (spec metadata §11, §12.3)."""
+"""An asyncio interface to one ZooKeeper session, built on kazoo (spec metadata §11, §12.3)."""

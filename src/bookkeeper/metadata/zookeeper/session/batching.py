@@ -1,10 +1,10 @@
 """Combines the calls of one loop iteration into batches.
 
-A batch accepts no member once it has started, so everything that it reads is newer than each member's call. That is
-what allows callers to share a `sync` or an identity check. No call waits for a timer.
+A batch accepts no call once it has started, so everything that it reads is newer than each of its calls. That allows
+callers to share a `sync` or an identity check. No call waits for a timer.
 
-Batchers can take turns, by sharing a lock. A batch then accepts any number of members until the batches before it have
-ended, as in a group commit. Its members resume in the same iteration, so their next requests are batched too.
+Batchers that share a lock run one batch at a time. A batch then accepts any number of calls until the earlier ones have
+ended, as in a group commit. Its callers resume in the same iteration, so their next requests are batched too.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from ....runtime.tasks import TaskScope
 T = TypeVar("T")
 
 Batch = dict["asyncio.Future[Any]", T]
-"""Each member's future and item, in calling order. The future of a cancelled caller is done."""
+"""Each call's future and item, in calling order. The future of a cancelled caller is done."""
 
 MAX_MEMBERS = 128
 
 
 class Batcher(Generic[T]):
-    """Calls `run` once per batch. Its result or error goes to every member that it has not resolved itself."""
+    """Collects concurrent calls and passes each batch to `run`, whose result or error goes to every unresolved call."""
 
     def __init__(
         self,
@@ -37,7 +37,8 @@ class Batcher(Generic[T]):
         *,
         turn: asyncio.Lock | None = None,
     ) -> None:
-        """`closed` makes the error for calls that the end of `tasks` interrupts. A running batch holds `turn`."""
+        """Create a batcher. `closed` builds the error for calls that the end of `tasks` interrupts, and a running batch
+        holds `lock`."""
         self._turn = turn
         self._tasks = tasks
         self._run = run
@@ -47,7 +48,7 @@ class Batcher(Generic[T]):
         self._bytes = 0
 
     def submit(self, item: T, size: int = 0) -> asyncio.Future[Any]:
-        """Join the next batch. An item above `max_bytes` forms a batch of its own."""
+        """Add an item to the next batch, and return its future. An item above `max_bytes` is batched alone."""
         if self._tasks.closed:
             raise self._closed()
         batch = self._open
@@ -61,7 +62,7 @@ class Batcher(Generic[T]):
         return future
 
     async def _execute(self, batch: Batch[T]) -> None:
-        if not batch:  # an eager task factory starts the task before its first member has joined
+        if not batch:  # an eager task factory starts the task before its first call is added
             await asyncio.sleep(0)
         try:
             async with self._turn or nullcontext():
@@ -84,5 +85,5 @@ class Batcher(Generic[T]):
 
 
 def waiting(batch: Batch[T]) -> Batch[T]:
-    """Return the members that still wait for a result."""
+    """Return the calls of a batch that still wait for a result."""
     return {future: item for future, item in batch.items() if not future.done()}

@@ -14,7 +14,7 @@ _SHORT_LENGTH = re.compile("\0\0\0[^\0]")
 
 
 class GetChildren(GetChildren2):  # type: ignore[misc]
-    """Kazoo's request, which falls back to kazoo's decoder if a name is long or not ASCII."""
+    """kazoo's request for a znode's children, with a bulk decoder. Long or non-ASCII names use kazoo's decoder."""
 
     @classmethod
     def deserialize(cls, data: bytes, offset: int) -> Any:
@@ -28,7 +28,7 @@ class GetChildren(GetChildren2):  # type: ignore[misc]
 
 
 class Kazoo(KazooClient):  # type: ignore[misc]
-    """Kazoo's client, with `GetChildren` in place of its own request."""
+    """kazoo's client, changed to decode child listings in bulk."""
 
     def _call(self, request: Any, async_object: Any) -> Any:
         return super()._call(GetChildren(*request) if type(request) is GetChildren2 else request, async_object)

@@ -1,39 +1,32 @@
-"""One ZooKeeper session behind coroutines.
+"""An asyncio client for one ZooKeeper session, with retries, batching and a check of the cluster's identity.
 
-Theory of operation
+**Threads.** kazoo runs the connection on its own threads, whose callbacks only post to the event loop. The loop never
+blocks on kazoo: operations use its `*_async` calls, and starting and stopping run on a worker.
 
-**Threads.** kazoo keeps the connection in a thread of its own and calls back from others. Here every such callback
-does one thing: it posts to the event loop. The loop never waits for kazoo: operations use kazoo's `*_async` calls,
-whose results resolve futures; starting and stopping (which join threads) run on a worker.
+**Outcomes.** `NoNode`, `NodeExists`, `BadVersion` and `NotEmpty` are responses. After a lost connection, an expired
+session or a timeout, the operation is retried within `zkRetryBackoff*`. Later responses then carry `after_unknown`,
+because the earlier attempt may have been applied, and the caller must resolve that (spec metadata §12.1). kazoo's own
+retries are disabled, because they would hide it.
 
-**Outcomes.** An operation is an answer of the server, or no answer. `NoNode`, `NodeExists`, `BadVersion`, `NotEmpty`
-are answers. A lost connection, an expired session, a time-out are none: the operation is tried again under the limits
-of `zkRetryBackoff*`, and every later answer carries `after_unknown`, because the earlier attempt may have been
-applied. What that means is for the caller to find out (spec metadata §12.1); kazoo's own retries are switched off so
-that nothing is hidden.
+**Flow control.** kazoo gets no request while disconnected, and never more than `max_in_flight`. It can lose a request
+when a session expires, so each one also times out after one session timeout.
 
-**Waiting.** While the connection is down nothing is handed to kazoo, and it never has more than `max_in_flight`
-requests. kazoo can lose a request for good (it replaces its queue when a session expires), so each one also has a time
-limit of one session timeout.
-
-**Session.** States arrive in kazoo's order: CONNECTED, SUSPENDED, then CONNECTED again (survived) or LOST and
-CONNECTED (a new session). `generation` counts lost sessions. An answer may overtake the news that its session is
-gone, as they come from different threads; so an ephemeral node counts as created only if the generation is still the
-one it was asked under, else its creation has an unknown outcome. One session timeout after the server last heard us,
-the session is *in doubt*: its ephemerals may be gone and another session's in their place, though no server can tell
-us so.
+**Session.** The states are CONNECTED, SUSPENDED, and then either CONNECTED again or LOST and a new session.
+`generation` counts lost sessions. A response can overtake the event that its session is lost, because they come from
+different threads. So an ephemeral node counts as created only if the generation has not changed. The *session deadline*
+is one session timeout after the last request that the server is known to have received. After it, the session's
+ephemerals may already have other owners.
 
 **Freshness.** A follower may lag behind the leader. Listings, and reads that find no node, therefore count only after
 `sync`, and only if the INSTANCEID node was the same before and after the read.
 
-**Identity.** Every attempt is checked against the pinned instance id. A watch keeps the known id current; it is read
+**Identity.** Every attempt is checked against the pinned instance id. A watch keeps the known id current. It is read
 again, after `sync`, following a reconnect and before any persistent node is overwritten or deleted.
 
 **Batching.** Concurrent calls share their `sync` and identity check (`batching`), and their requests (`multi`).
 
-**Watches** are one-shot hints: the callback says "read again", nothing more. One `WatchPoint` per node and kind is
-what kazoo and the server know, however many subscribers there are; when the last one leaves, the server is told to
-forget it. Lost connections fire all watches.
+**Watches** are one-shot hints to read again. All subscribers of a node share one `WatchPoint`, which is removed from
+the server when the last one leaves. A lost connection fires all watches.
 """
 
 from __future__ import annotations
@@ -77,10 +70,10 @@ T = TypeVar("T")
 
 RECONNECT_START_SECONDS = 0.05
 RECONNECT_MAX_SECONDS = 1.0
-"""Pause between attempts to connect; grows from the first to the second, or to a tenth of the session timeout."""
+"""The pause between connection attempts grows from the first to the second, or to a tenth of the session timeout."""
 
 LEAST_PATIENCE_SECONDS = 1.0
-"""How long at least a server may take until it says something on a new connection. See `_patience`."""
+"""The lower bound of `_connect_timeout`."""
 
 RETRY_FLOOR_SECONDS = 0.02
 """Shortest pause before an operation is tried again although the connection is up; doubles with each attempt."""
@@ -102,7 +95,7 @@ PERSISTENT, EPHEMERAL_SEQUENTIAL = 0, 3
 
 
 class Stat(Protocol):
-    """What ZooKeeper keeps about a node (the fields used here)."""
+    """The fields of a znode's stat structure that the driver uses."""
 
     czxid: int
     mzxid: int
@@ -115,14 +108,15 @@ class Stat(Protocol):
 
 
 class Refused(MetadataError):
-    """The server answered: no. With `after_unknown` an earlier attempt of the same call may have been applied."""
+    """ZooKeeper rejected an operation. With `after_unknown`, an earlier attempt of the same call may have been
+    applied."""
 
     def __init__(self, path: str, after_unknown: bool = False) -> None:
         super().__init__(f"{type(self).__name__}: {path}")
         self.path = path
         self.after_unknown = after_unknown
         self.step = 0
-        """Which operation of a transaction it was."""
+        """The index of the rejected operation in a transaction."""
 
 
 class NoNode(Refused):
@@ -134,7 +128,7 @@ class NodeExists(Refused):
 
 
 class BadVersion(Refused):
-    """The node has another version."""
+    """The node's version is not the expected one."""
 
 
 class NotEmpty(Refused):
@@ -168,23 +162,23 @@ _NO_ANSWER = (
 
 
 class SessionObserver(Protocol):
-    """Is told about the session, on the loop, in order."""
+    """Receives a ZooKeeper session's events, in order, on the event loop."""
 
     def connected(self) -> None:
-        """With a new session, or still with the old one."""
+        """Called when the client has connected, with a new session or the surviving one."""
 
     def suspended(self) -> None: ...
 
     def in_doubt(self) -> None:
-        """The session's ephemerals may be gone: nothing may be done in their name any more."""
+        """Called when the session deadline passes while disconnected. Its locks may no longer be relied on."""
 
     def lost(self) -> None:
-        """The session and its ephemerals are gone."""
+        """Called when the session has expired, and its ephemeral nodes are gone."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """Names one session; see `ZooKeeper.session`."""
+    """Identifies one ZooKeeper session: its id, and how many sessions this client had lost before it."""
 
     generation: int
     id: int
@@ -192,7 +186,7 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """The cluster found at the root."""
+    """The identity of the cluster that was found at the ledgers root."""
 
     id: str | None
     """None if there is no root; empty if the root has no instance id."""
@@ -213,7 +207,7 @@ class ZooKeeper:
         observer: SessionObserver,
     ) -> None:
         self.root = root
-        """The ledgers root path: parents are made below it only."""
+        """The ledgers root path. Missing parents are created only below it."""
         self._settings = settings
         self._runtime = runtime
         self._observer = observer
@@ -261,10 +255,10 @@ class ZooKeeper:
         client.add_listener(self._on_state)
         return client
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def open(self) -> None:
-        """Connect. Raises `ServiceUnavailable` if no session is there after one session timeout."""
+        """Connect to ZooKeeper. Raises `ServiceUnavailable` if no session is established within one session timeout."""
         self._loop = asyncio.get_running_loop()
         self._lane = self._runtime.workers("zookeeper")
         self._tasks = TaskScope(self._runtime, "zookeeper")
@@ -296,7 +290,7 @@ class ZooKeeper:
             self._connecting = None
 
     def _rejected(self, server: str, cause: str) -> None:
-        """TLS or authentication failed. `open` stops waiting once it has failed with every server."""
+        """Record a TLS or authentication failure. `open` stops waiting once every server has failed."""
         self._rejections[server] = cause
         deadline = self._connecting
         if deadline is not None and not deadline.expired() and len(self._rejections) >= len(self._kazoo.hosts):
@@ -312,7 +306,7 @@ class ZooKeeper:
         farewell = FAREWELL_SECONDS if self.connected else 0.0
         self._closing = True
         self._doubt.end()
-        self._ready.set()  # callers that wait for the connection find out that there will be none
+        self._ready.set()  # wakes the callers that wait for a connection, so that they fail
         self._in_flight.fail_all(kz.ConnectionLoss())
         for point in list(self._points.values()):
             point.fire()
@@ -324,13 +318,13 @@ class ZooKeeper:
             await self._lane.close()
 
     def _stop_kazoo(self) -> None:
-        """On the worker: it joins kazoo's threads."""
+        """Stop kazoo and join its threads. Blocks, so it runs on the worker."""
         self._kazoo.stop()
         self._kazoo.close()
 
     @property
     def addresses(self) -> str:
-        """The servers, as a connect string."""
+        """The ZooKeeper servers, as a connect string."""
         return ",".join(f"{host}:{port}" for host, port in self._kazoo.hosts)
 
     @property
@@ -342,14 +336,14 @@ class ZooKeeper:
 
     @property
     def session(self) -> Session:
-        """The session now. Raises `SessionLost` if there is none, or if it is in doubt."""
+        """The current session. Raises `SessionLost` if there is none, or if its deadline has passed."""
         session = self.session_in_any_state()
         if session is None or self._doubt.present:
             raise SessionLost("there is no ZooKeeper session at the moment")
         return session
 
     def session_in_any_state(self) -> Session | None:
-        """The session now, even if it is in doubt."""
+        """Return the current session even if its deadline has passed, or None if there is none."""
         return None if self.session_id is None else Session(self.generation, self.session_id)
 
     def owns(self, stat: Stat) -> bool:
@@ -359,12 +353,12 @@ class ZooKeeper:
     # --- session events ---
 
     def _post(self, call: Callable[..., object], *args: Any) -> None:
-        """From kazoo's threads to the loop."""
+        """Schedule a call on the event loop from one of kazoo's threads."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(call, *args)
 
     def _on_state(self, state: str) -> None:
-        """Called by kazoo's connection thread; must not block."""
+        """Forward a change of the connection state to the event loop. Runs on kazoo's thread, and must not block."""
         client_id = self._kazoo.client_id
         self._post(self._state_changed, state, client_id[0] if client_id else None, self._handler.heard)
 
@@ -391,7 +385,7 @@ class ZooKeeper:
             self._observer.lost()
 
     def _granted_timeout(self) -> float:
-        """The session timeout that the server granted, never more than was asked for; seconds."""
+        """Return the session timeout that the server granted, in seconds. It is at most the requested one."""
         limit = self._handler.write_limit
         return self._timeout if limit is None else min(self._timeout, limit * len(self._kazoo.hosts))
 
@@ -403,12 +397,12 @@ class ZooKeeper:
     # --- freshness and identity ---
 
     async def instance(self, *, attempts: int | None = None) -> Instance:
-        """The cluster that is at the root now, whether or not it is the pinned one."""
+        """Read the identity of the cluster at the root, whether or not it is the pinned one."""
         found: Instance = await self._retry(self.root, partial(self._read_instance, sync=True), attempts=attempts)
         return found
 
     def _share_checks(self) -> None:
-        """Create the `sync` and the identity reads that concurrent callers share. One of them runs at a time."""
+        """Create the batchers through which concurrent callers share a `sync` or a read of the instance id."""
         turn = asyncio.Lock()
 
         def shared(read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
@@ -441,7 +435,7 @@ class ZooKeeper:
         return found
 
     def _on_instance_event(self, _event: object) -> None:
-        """Called by kazoo's thread."""
+        """Invalidate the cached instance id when its watch fires. Runs on kazoo's thread."""
         self._post(self._forget_instance)
 
     def _forget_instance(self) -> None:
@@ -450,7 +444,8 @@ class ZooKeeper:
         self.instance_outdated = asyncio.Event()
 
     async def _check_instance(self, *, fresh: bool = False) -> Instance:
-        """Raises `ClusterMismatch`."""
+        """Return the cluster's identity, cached unless `fresh`. Raises `ClusterMismatch` if it is not the pinned
+        one."""
         found = self._instance
         if fresh or found is None or found.id != self.pin.instance_id:
             found = await self._shared_fresh_instance()
@@ -458,7 +453,10 @@ class ZooKeeper:
         return found
 
     async def _read(self, submit: Callable[[], Any], fresh: bool, request: Any) -> Any:
-        """One attempt to read; None if there is no node. See "Freshness" in the module's text."""
+        """Make one attempt to read a node, and return None if it does not exist.
+
+        A missing node, or a `fresh` read, counts only after a `sync` and if the instance id did not change meanwhile.
+        """
 
         async def read() -> Any:
             try:
@@ -485,7 +483,7 @@ class ZooKeeper:
     # --- operations ---
 
     async def get(self, path: str, changed: Changed | None = None, *, fresh: bool = False) -> tuple[bytes, Stat]:
-        """Data and stat. With `changed`, it is called once when the node may have changed. Raises `NoNode`."""
+        """Read a node's data and stat. `changed` is called once when the node may have changed. Raises `NoNode`."""
         data, stat = await self._watched(WatchKind.DATA, path, changed, "get_async", fresh)
         return data or b"", stat
 
@@ -509,12 +507,14 @@ class ZooKeeper:
         return nodes
 
     async def exists(self, path: str, changed: Changed | None = None) -> Stat | None:
-        """The stat, or None; with `changed` also told when the node is created."""
+        """Return a node's stat, or None if it does not exist. `changed` is called once on a change, creation
+        included."""
         stat: Stat | None = await self._watched(WatchKind.DATA, path, changed, "exists_async")
         return stat
 
     async def children(self, path: str, changed: Changed | None = None, *, sync: bool = True) -> tuple[list[str], Stat]:
-        """Names below a node, sorted, and its stat; with `sync`, as the leader has them now. Raises `NoNode`."""
+        """Return a node's sorted child names and its stat. With `sync`, they are as current as the leader's. Raises
+        `NoNode`."""
         names, stat = await self._watched(
             WatchKind.CHILDREN, path, changed, "get_children_async", sync, include_data=True
         )
@@ -535,10 +535,10 @@ class ZooKeeper:
     async def create_sequential(
         self, prefix: str, data: bytes = b"", *, retry: bool = True, stream: bool = False
     ) -> str:
-        """Create an ephemeral node with a number after `prefix`; returns its path.
+        """Create an ephemeral sequential node, and return its path. Raises `NoNode` without a parent.
 
-        After an attempt with unknown outcome there may be one more node than returned. Without `retry` that is
-        reported as `ServiceUnavailable(maybe_applied=True)`, for the caller to look into. Raises `NoNode` (parent).
+        A retry after an unknown outcome may leave an extra node. Without `retry`, such an outcome raises
+        `ServiceUnavailable(maybe_applied=True)` instead, so that the caller can clean up.
         """
         size = self._check_size([(prefix, data)])
         acl = self._acl_for(stream)
@@ -553,16 +553,16 @@ class ZooKeeper:
         return path
 
     async def ensure(self, path: str) -> None:
-        """Create a node without data and its missing parents; existing ones are fine. Raises `NotInitialized`."""
+        """Create an empty node and its parents, unless they exist. Raises `NotInitialized` without the ledgers root."""
         await self.create_with_parents(path, exist_ok=True)
 
     async def create_with_parents(
         self, path: str, data: bytes = b"", *, ephemeral: bool = False, exist_ok: bool = False
     ) -> None:
-        """Create a node, and its parents as far as they are missing. Raises `NodeExists` unless `exist_ok`.
+        """Create a node and its missing parents. Raises `NodeExists` unless `exist_ok`.
 
-        Another client may remove a parent (empty ledger directories go with their last ledger) between its creation and
-        that of the node: then start over. Nothing but the tools makes the root: `NotInitialized` if it is missing.
+        It starts over if another client deletes a parent meanwhile, as happens to empty ledger directories. It never
+        creates the ledgers root, and raises `NotInitialized` if that is missing.
         """
         if len(path) <= len(self.root):
             raise NotInitialized(f"there is no cluster at {self.root}")
@@ -589,7 +589,7 @@ class ZooKeeper:
                         future.set_exception(error)
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> Stat:
-        """Write; returns the new stat. Raises `BadVersion`, `NoNode`."""
+        """Write a node's data, and return its new stat. Raises `BadVersion` and `NoNode`."""
         request, size = wire.SetData(path, data, version), self._check_size([(path, data)])
         stat: Stat = await self._call(
             path, lambda: self._kazoo.set_async(path, data, version), request, size, destroys=True
@@ -597,8 +597,10 @@ class ZooKeeper:
         return stat
 
     async def delete(self, path: str, version: int = ANY_VERSION, *, session: Session | None = None) -> None:
-        """Delete a node. With `session`, an ephemeral one of that session, and no other owner's: only as long as the
-        session lives (`SessionLost` afterwards). Raises `NoNode`, `BadVersion`, `NotEmpty`.
+        """Delete a node. Raises `NoNode`, `BadVersion` and `NotEmpty`.
+
+        With `session`, it deletes only that session's ephemeral node, and raises `SessionLost` once the session has
+        ended.
         """
 
         def submit() -> Any:
@@ -610,7 +612,7 @@ class ZooKeeper:
             await self._call(path, submit, session=session, own=path)
 
     async def delete_tree(self, path: str) -> None:
-        """Delete a node and everything below; a missing one is fine."""
+        """Delete a node and all its descendants, if it exists."""
         while True:
             try:
                 names, _ = await self.children(path)
@@ -630,12 +632,10 @@ class ZooKeeper:
         own: str | None = None,
         stream: bool = False,
     ) -> list[Any]:
-        """Carry out all or none, in this order; what the server answers to each, nothing if that was lost for good.
+        """Apply operations atomically, and return the server's result for each. Raises `Refused`, with its `step`.
 
-        `own`: an ephemeral node of `session` that is deleted by this, and no other owner's, as with `delete`. It tells
-        whether an attempt without an answer was applied: the transaction is applied once.
-
-        Raises `Refused`, with its `step`.
+        `own` is an ephemeral node of `session` that the transaction deletes. Its absence proves that an attempt without
+        a response was applied, so the transaction is applied only once. The result is then empty.
         """
         self._check_size([(step.path, step.data if isinstance(step, Create | Write) else b"") for step in operations])
 
@@ -658,7 +658,7 @@ class ZooKeeper:
         return results or []
 
     async def sync(self, path: str) -> None:
-        """Reads that follow see what the leader has now."""
+        """Wait until the connected server has caught up with the leader, so that later reads are current."""
         await self._retry(path, self._catch_up)
 
     async def withdraw(self, path: str) -> None:
@@ -672,7 +672,7 @@ class ZooKeeper:
             await self._retry(path, attempt)
 
     def unwatch(self, kind: WatchKind, path: str, changed: Changed) -> None:
-        """Forget a subscription; when it was the node's last one, the server is told. Never fails."""
+        """Remove a watch's subscriber, and after the last one remove the watch from the server. Never fails."""
         point = self._points.get((kind, path))
         if point is None:
             return
@@ -683,7 +683,7 @@ class ZooKeeper:
         if self.connected:  # else the watch is gone with the connection
             self._tasks.spawn(self._remove_watch(kind, path), name="remove-watch")
 
-    # --- the machinery ---
+    # --- requests and retries ---
 
     def _check_size(self, nodes: Sequence[tuple[str, bytes]]) -> int:
         """Return the size of these operations. Raises `RecordTooLarge` where a server would drop the connection."""
@@ -696,13 +696,16 @@ class ZooKeeper:
         return size
 
     def _acl_for(self, stream: bool) -> Any:
-        """`stream`: the node belongs to the record tree, where DistributedLog's ACL applies."""
+        """Return the ACL for a new node. `stream` selects DistributedLog's ACL, which applies to the record tree."""
         return self._stream_acl if stream else self._acl
 
     async def _watched(
         self, kind: WatchKind, path: str, changed: Changed | None, call: str, sync: bool = False, **options: Any
     ) -> Any:
-        """A read that arms a watch if it succeeds (`exists`: also if there is no node)."""
+        """Read a node with the kazoo method `call`, and register `changed` as a watch if the read succeeds.
+
+        An `exists` call also sets the watch on a missing node.
+        """
         point = None
         if changed is not None:
             point = self._points.get((kind, path))
@@ -725,7 +728,7 @@ class ZooKeeper:
             raise
 
     def _disarm(self, point: WatchPoint, changed: Changed) -> None:
-        """After a read that failed, so that nothing was armed for it."""
+        """Remove the subscriber of a watch that was never set, because its read failed."""
         point.subscribers.pop(changed, None)
         if not point.subscribers and self._points.get(point.key) is point:
             del self._points[point.key]
@@ -754,9 +757,9 @@ class ZooKeeper:
         destroys: bool = False,
         **options: Any,
     ) -> Any:
-        """Make a change in the pinned cluster.
+        """Send a write with retries, and check the cluster's identity before each attempt.
 
-        - `request`, `size`: the same change as a member of a batch, if it may be one.
+        - `request`, `size`: the same change in the form for a `multi`, if it may be batched.
         - `destroys`: it overwrites or deletes a persistent node.
         """
 
@@ -771,7 +774,7 @@ class ZooKeeper:
         return await self._retry(path, attempt, before_change=partial(self._check_instance, fresh=destroys), **options)
 
     async def _send(self, request: Callable[[], Any]) -> Any:
-        """Make one attempt with a request in kazoo's form."""
+        """Send a kazoo request object once, without retries, and return its result."""
 
         def submit() -> Any:
             result = self._handler.async_result()
@@ -791,8 +794,11 @@ class ZooKeeper:
         own: str | None = None,
         attempts: int | None = None,
     ) -> Any:
-        """Run one operation to an answer. `before_change` precedes each attempt of a change; a lost one may have been
-        applied. `own`: a node of `session` that the operation deletes: if it is gone, one was applied (None)."""
+        """Retry an operation until the server responds or the attempts are used up.
+
+        - `before_change`: marks a write, whose lost attempts may have been applied, and runs before each attempt.
+        - `own`: a node of `session` that the operation deletes. If a retry finds it gone, the result is None.
+        """
         unknown, wait, attempt = False, self._timeout, 0
         while True:
             attempt += 1
@@ -833,8 +839,8 @@ class ZooKeeper:
         return f"ZooKeeper at {self.addresses} did not respond for {path}: {problem or self._why_down()}"
 
     def _check_session(self, session: Session | None, path: str) -> None:
-        """Raises `SessionLost` if it has ended. Asks kazoo too, whose thread learns of a new session before the loop
-        does."""
+        """Raise `SessionLost` if `session` has ended. Also asks kazoo, whose thread sees a new session before the
+        loop."""
         if session is None:
             return
         client_id = self._kazoo.client_id
@@ -842,7 +848,7 @@ class ZooKeeper:
             raise SessionLost(f"the session that {path} belongs to has ended")
 
     async def _was_deleted(self, path: str, session: Session | None) -> bool:
-        """Whether a node of this session is not there any more; what is there may be another owner's."""
+        """Return whether this session's ephemeral node is gone. Another session's node at the path does not count."""
         stat = await self._attempt(lambda: self._kazoo.exists_async(path))
         self._check_session(session, path)
         return stat is None or not self.owns(stat)
@@ -856,7 +862,7 @@ class ZooKeeper:
         return ServiceUnavailable(f"ZooKeeper refused {path}: {type(error).__name__}{remedy}", maybe_applied=unknown)
 
     def _checked(self, result: Any, path: str, unknown: bool) -> Any:
-        """A transaction answers with a list that holds the errors, first the one that made it fail."""
+        """Return a result, or raise the error that made a transaction fail, which kazoo returns in the result list."""
         if isinstance(result, list):
             errors = [(step, item) for step, item in enumerate(result) if isinstance(item, Exception)]
             own = [item for item in errors if not isinstance(item[1], kz.RolledBackError | kz.RuntimeInconsistency)]
@@ -868,7 +874,7 @@ class ZooKeeper:
         return result
 
     async def _connection(self, wait: float) -> None:
-        """Wait until the connection is up, at most `wait` seconds; and for the rate limit."""
+        """Wait up to `wait` seconds for the connection, and then for the rate limit."""
         if self._lane is None:
             raise ServiceUnavailable("the metadata driver is not open")
         if not self._ready.is_set():
@@ -894,11 +900,11 @@ class ZooKeeper:
         finally:
             timer.cancel()
             if future.cancelled():
-                # The caller has left, the request is still kazoo's: it keeps its slot until it is answered or lost.
+                # The caller was cancelled, but the request keeps its slot until it completes or times out.
                 self._runtime.call_later(self._timeout, requests.settle, future, None)
 
     async def _back_off(self, attempt: int) -> float:
-        """Pause before the next attempt; returns how long it may wait for the connection (spec metadata §4.5)."""
+        """Sleep before the next attempt, and return how long it may wait for the connection (spec metadata §4.5)."""
         base, most = self._settings.backoff_start_ms / 1000, self._settings.backoff_max_ms / 1000
         ceiling = min(most, base * max(1, self._random.randrange(2 ** min(attempt + 1, 30))))
         floor = min(ceiling, RETRY_FLOOR_SECONDS * 2 ** min(attempt - 1, 10))
@@ -916,7 +922,9 @@ def _is_normal(path: str) -> bool:
 
 
 def _patience(timeout: float, servers: int) -> float:
-    """Seconds until a new connection that brings no answer is given up: while a session of `timeout` seconds lives that
-    is not heard of, each server can be asked, and two that said nothing once more. Of one server it is a third of the
-    time-out, as long as kazoo waits for the answer to a heartbeat."""
+    """Return the seconds after which a new connection without a response is abandoned.
+
+    One session timeout then suffices to try every server, plus two silent ones again. With one server it is a third of
+    the timeout, as long as kazoo waits for the response to a heartbeat.
+    """
     return max(LEAST_PATIENCE_SECONDS, timeout / (servers + 2))

@@ -1,4 +1,4 @@
-"""Whether a session may be gone although no server could say so: one session timeout after the server last heard us."""
+"""Tracks when a disconnected session may have expired: one session timeout after the server last received a request."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ....runtime.api import Runtime, TimerHandle
 
 
 class Doubt:
-    """See the module. `begun()` is called when it begins."""
+    """A timer that calls `on_passed` once a disconnected session may have expired on the server."""
 
     __slots__ = ("_begun", "_runtime", "_timer", "present")
 
@@ -17,10 +17,10 @@ class Doubt:
         self._begun = begun
         self._timer: TimerHandle | None = None
         self.present = False
-        """The session may be gone."""
+        """Whether the deadline has passed, so that the session may have expired."""
 
     def begin_at(self, time: float) -> None:
-        """The connection is down: it is in doubt from then on, at once if that time is over."""
+        """Start the timer after a disconnection. It fires at `time`, or at once if that has passed."""
         self._timer = self._runtime.call_later(max(0.0, time - self._runtime.now()), self._begin)
 
     def _begin(self) -> None:
@@ -29,7 +29,7 @@ class Doubt:
         self._begun()
 
     def end(self) -> None:
-        """The session lives, or is known to be gone. Idempotent."""
+        """Cancel the timer, because the session has reconnected or is known to have expired. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -29,7 +29,7 @@ KAZOO_LOG.addFilter(lambda record: record.levelno >= logging.INFO)  # its debug 
 
 
 class AuthenticatedConnection(PipelinedConnection):
-    """Replaces a client's connection handler. Calls `rejected(server, cause)` when TLS or authentication fails."""
+    """kazoo's connection handler, with authentication. Calls `rejected(server, cause)` if that or TLS fails."""
 
     def __init__(self, client: Any, credentials: Credentials, rejected: Callable[[str, str], None]) -> None:
         super().__init__(client, client._conn_retry.copy(), logger=client.logger)

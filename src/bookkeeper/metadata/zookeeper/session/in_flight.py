@@ -1,4 +1,4 @@
-"""Requests that kazoo has and has not answered: a bounded number, each until it is answered or given up."""
+"""Bounds the number of requests that kazoo has in flight."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class InFlight:
-    """See the module. A request is a future, which keeps a slot from `begin` to `settle`."""
+    """The requests in flight, each a future that holds one of a limited number of slots from `begin` to `settle`."""
 
     __slots__ = ("_futures", "_slots")
 
@@ -19,21 +19,21 @@ class InFlight:
         return len(self._futures)
 
     async def slot(self) -> None:
-        """Wait for a slot and take it."""
+        """Wait until fewer than the maximum number of requests are in flight, and reserve a slot."""
         await self._slots.acquire()
 
     def give_back(self) -> None:
-        """A slot was taken, and nothing begins."""
+        """Release a reserved slot without sending a request."""
         self._slots.release()
 
     def begin(self) -> asyncio.Future[Any]:
-        """A request takes the slot of its caller."""
+        """Register a request in the caller's reserved slot, and return the future for its result."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._futures[future] = None
         return future
 
     def settle(self, future: asyncio.Future[Any], result: Any) -> None:
-        """kazoo's answer, or None when the time is up. The first one counts."""
+        """Complete a request with kazoo's result, or with a timeout if that is None. Only the first call counts."""
         if self._futures.pop(future, 0) is None:
             self._slots.release()
         if future.done():
@@ -46,7 +46,7 @@ class InFlight:
             future.set_result(result.value)
 
     def fail_all(self, error: Exception) -> None:
-        """None of them will be answered. Slots stay taken until `settle`."""
+        """Fail all requests in flight. Each keeps its slot until `settle` is called for it."""
         for future in list(self._futures):
             if not future.done():
                 future.set_exception(error)

@@ -1,32 +1,23 @@
-"""When did the ZooKeeper server last surely hear from us?
+"""Tracks the last time at which the ZooKeeper server certainly received a request from this client.
 
-Theory of operation
+The server expires a session one timeout after the last request that it received, but kazoo needs up to two thirds of
+the timeout to miss a heartbeat. A lock must be given up by the server's earlier clock. So what counts is when the last
+request with a response was *sent*, not when the failure was noticed.
 
-The server ends a session one session timeout after the last request it heard from the client. A client that is cut
-off does not notice at once: kazoo needs up to two thirds of the timeout to miss a heartbeat. A client that holds a lock
-must give it up by the earlier clock, so what counts is the moment the last *answered* request was sent, not the
-moment the trouble was seen.
+kazoo waits for the network only in its handler's `select`, which therefore observes the traffic:
 
-kazoo does all its waiting for the network through its handler's `select`, which gives a place to look:
+- A writable socket means that a request is sent. The time of the first one since the last response is remembered.
+- A readable socket confirms the remembered request. Data that is already buffered confirms nothing new.
+- The timeout of a write is the granted session timeout divided by the number of servers.
 
-- the socket became writable: a request or heartbeat goes out. The first one since the last answer is remembered.
-- the socket became readable: the server is alive. The remembered request counts as heard, at the time it was *sent*.
-- the time limit of a write is the session timeout in effect (as the server granted it) divided by the number of
-  servers.
+A watch event that arrives before a heartbeat's response counts as the response. The error is at most that heartbeat's
+time in flight, which is below the tolerance between two clocks.
 
-An event of the server (a fired watch) that arrives between a heartbeat and its answer counts as an answer. The error
-is at most the time that heartbeat was under way before the line broke, which is less than the tolerance between two
-clocks.
+The handler also saves system calls: it reads ahead (`BufferedSocket`), waits with one `poll`, and runs callbacks
+directly on the connection thread.
 
-The same place is where a client with many requests spends its time: kazoo waits before each read and each write, reads
-the size of an answer by itself, and makes a selector each time. So what has arrived is read at once (`Line`), waiting
-is one `poll`, and whoever waits for an answer hears of it from kazoo's connection thread, without another in between.
-What lies in the line's buffer was heard of when it came in: taking it from there says nothing new about the server.
-
-A server may take a connection and say nothing on it, or half of an answer: one that is just starting does. kazoo would
-wait for it as long as a session lives without being heard of, and so lose the session to a server that has long been
-there. So a new connection that brings no answer is given up after `patience`, and another is tried. It is new until
-kazoo waits for requests beside it.
+A starting server may accept a connection and never respond, and kazoo would wait until the session has expired. So a
+new connection is abandoned after `connect_timeout`. It counts as new until kazoo also waits for queued requests.
 """
 
 from __future__ import annotations
@@ -45,14 +36,14 @@ from ....security.tls import TlsContext
 from .pipelining import Waker
 
 READ_AT_ONCE = 64 << 10
-"""Bytes of answers that are taken from the system at once."""
+"""The bytes to read from the socket in one system call."""
 
 _READABLE = select.POLLIN | select.POLLHUP | select.POLLERR | select.POLLNVAL
 _WRITABLE = select.POLLOUT | select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 class Line:
-    """A connection to a server, for kazoo's thread: a socket that reads ahead."""
+    """Wraps the socket to a ZooKeeper server with a read buffer, so that kazoo's small reads need no system calls."""
 
     def __init__(self, line: Any) -> None:
         self._line = line
@@ -63,11 +54,11 @@ class Line:
         return getattr(self._line, name)
 
     def shutdown(self, how: int) -> None:
-        """Bypasses `SSLSocket.shutdown`, after which a concurrent write would be sent as plaintext."""
+        """Shut down the socket. Bypasses `SSLSocket.shutdown`, after which a concurrent write would be plaintext."""
         socket.socket.shutdown(self._line, how)
 
     def pending(self) -> int:
-        """Bytes that can be had without waiting: then kazoo does not wait for more."""
+        """Return the number of bytes that can be read without blocking. kazoo does not poll while there are any."""
         here = len(self._read) - self._at
         return here or (self._line.pending() if hasattr(self._line, "pending") else 0)
 
@@ -80,7 +71,7 @@ class Line:
 
 
 class _Result(AsyncResult):  # type: ignore[misc]  # kazoo has no types
-    """The result of a request, of which is told at once: who hears of it hands it to the loop, and never blocks."""
+    """A request's result, whose callbacks run directly on kazoo's connection thread. They must not block."""
 
     def _do_callbacks(self) -> None:
         for callback in self._callbacks:
@@ -89,10 +80,13 @@ class _Result(AsyncResult):  # type: ignore[misc]  # kazoo has no types
 
 
 class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo has no types
-    """kazoo's thread handler, taking note of the traffic. Written by kazoo's connection thread, read by the loop."""
+    """kazoo's thread handler, extended with TLS and with the time of the last confirmed contact with the server.
+
+    kazoo's connection thread writes its attributes, and the event loop reads them.
+    """
 
     def __init__(self, clock: Callable[[], float], patience: float, tls: TlsContext | None = None) -> None:
-        """`patience`: seconds until a new connection is given up that is not made, or brings no answer."""
+        """Create a handler that abandons a new connection after `connect_timeout` seconds without a response."""
         super().__init__()
         self._clock = clock
         self._tls = tls
@@ -102,9 +96,9 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
         self._in_service = False  # the connection is not new any more
         self._given_up = False
         self._sent: float | None = None
-        """When the oldest request without an answer was sent."""
+        """When the oldest request without a response was sent."""
         self.heard = clock()
-        """Seconds on the runtime's clock: the server heard from us at this time or later."""
+        """The server received a request at this time or later, in seconds on the runtime's clock."""
         self.write_limit: float | None = None
         """kazoo's time limit of its last write, in seconds."""
 
@@ -114,7 +108,7 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
             callback.func(*callback.args)
 
     def create_connection(self, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        """A connection to a server, for kazoo."""
+        """Open a buffered socket to a ZooKeeper server, with TLS if it is configured."""
         if self._given_up:
             raise ConnectionAbortedError("closing")
         self._in_service = False
@@ -130,14 +124,14 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
         return _Result(self)
 
     def give_up(self) -> None:
-        """Wait for the server no more: break the connection, and let there be no other. From any thread."""
+        """Break the connection and refuse new ones, so that kazoo stops waiting for the server. Thread-safe."""
         self._given_up = True
         if self._socket is not None:
             with contextlib.suppress(OSError):  # it is broken or closed already
                 self._socket.shutdown(socket.SHUT_RDWR)
 
     def create_socket_pair(self) -> tuple[Any, Any]:
-        """The pair by which kazoo wakes its own thread: not network traffic."""
+        """Create the socket pair that wakes kazoo's thread, and remember it so that it does not count as traffic."""
         pair: tuple[Any, Any] = super().create_socket_pair()
         self._wake_sockets = pair
         return pair[0], Waker(pair[1])
@@ -160,8 +154,10 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
 
 
 def _poll(rlist: Sequence[Any], wlist: Sequence[Any], timeout: float | None) -> tuple[list[Any], list[Any]]:
-    """Those that can be read, and written, within so many seconds. Raises `ValueError` for one that is closed, and for
-    less than no time, which `poll` takes for ever."""
+    """Wait up to `timeout` seconds, and return the readable and the writable sockets.
+
+    Raises `ValueError` for a closed socket, and for a negative timeout, which `poll` would treat as infinite.
+    """
     if timeout is not None and timeout < 0:
         raise ValueError(f"a wait of {timeout} seconds")
     events: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""Directory listings that are kept until they change."""
+"""Caches directory listings until their watches fire."""
 
 from __future__ import annotations
 
@@ -11,10 +11,7 @@ from .watch_point import Changed
 
 
 class Listings:
-    """Names in directories, read once, and again after a change.
-
-    A caller that walks a tree with it bounds its size by the tree: a directory leaves with the watch on its end.
-    """
+    """A cache of znodes' children, which watches invalidate. A deleted directory drops out, which bounds its size."""
 
     def __init__(self, zk: ZooKeeper) -> None:
         self._zk = zk
@@ -25,7 +22,8 @@ class Listings:
         """How many changes were seen so far, or may have been missed."""
 
     async def names(self, path: str) -> Sequence[str]:
-        """Sorted; a directory that is not there is empty, and counts as changed: it may come while nothing watches."""
+        """Return a directory's sorted children. A missing one is empty, and counts as a change, because it has no
+        watch."""
         known = self._known.get(path)
         if known is not None:
             return known
@@ -43,7 +41,7 @@ class Listings:
         return found
 
     async def changed_since(self, changes: int) -> None:
-        """Wait until `changes` is not the number of changes any more."""
+        """Wait until the count of observed changes differs from `changes`."""
         while self.changes == changes:
             await self._next_change.wait()
 

@@ -1,11 +1,11 @@
 """Sends concurrent, unrelated requests as one `multi` or `multiRead` (spec metadata §4.5).
 
-Batching covers a single attempt. If the response is lost, every member gets that error, and its own retry loop finds
+Batching covers a single attempt. If the response is lost, every request gets that error, and its own retry loop finds
 out what happened, as it does for a request that was sent alone.
 
-A `multi` that the server refuses has changed nothing. Even the error of the refused member proves nothing, because an
-earlier member that was rolled back may have caused it. All members are therefore sent again alone. The exception is
-a first member whose parent is missing, which settles the creates of its siblings too.
+A `multi` that the server refuses has changed nothing. Even the error of the refused request proves nothing, because an
+earlier one that was rolled back may have caused it. All requests are therefore sent again alone. The exception is
+a first request whose parent is missing, which settles the creates of its siblings too.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class MultiRead(Transaction):  # type: ignore[misc]  # kazoo has no types
 
 
 class Multi:
-    """Batches requests, given in kazoo's form. `send` builds a request at the moment of sending it."""
+    """Combines concurrent kazoo requests into `multi` and `multiRead` requests, which `send` builds as it sends
+    them."""
 
     def __init__(self, tasks: TaskScope, send: Callable[[Callable[[], Any]], Awaitable[Any]], max_bytes: int) -> None:
         self._send = send

@@ -1,11 +1,7 @@
-"""The one request kazoo does not know: take back a watch (ZooKeeper 3.5 and later, operation 18).
+"""Adds the request that removes a watch, which kazoo lacks (ZooKeeper 3.5 and later, operation 18).
 
-| part | encoding |
-|---|---|
-| path | length (4 bytes, big-endian), UTF-8 |
-| kind | 4 bytes: 1 children, 2 data |
-
-Without it every ledger ever watched would leave a watch in the server until the session ends.
+It holds the path as a length-prefixed UTF-8 string, and the `WatchKind` in four bytes. Without it, every ledger ever
+watched would leave a watch on the server until the session ends.
 """
 
 from __future__ import annotations
@@ -17,15 +13,18 @@ from kazoo.protocol.serialization import int_struct, write_string
 
 
 class WatchKind(IntEnum):
-    """What is watched. `get` and `exists` arm data watches."""
+    """Whether a watch is on a node's children or on its data. `get` and `exists` set data watches."""
 
     CHILDREN = 1
     DATA = 2
 
 
 class RemoveWatches:
-    """A request in kazoo's form. Its success, seen on kazoo's own thread and in the order of answers, also clears
-    kazoo's list of watchers of the node, so that none that was armed later is lost."""
+    """ZooKeeper's request to remove a watch, in kazoo's form.
+
+    Its response also clears kazoo's watchers of the node. That happens on kazoo's thread in the order of responses, so
+    a watch that was set later is not lost.
+    """
 
     type = 18
 

@@ -1,4 +1,4 @@
-"""One node that is watched: what kazoo and the server know of it, however many subscribers there are."""
+"""Shares one ZooKeeper watch on a node among any number of subscribers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Changed = Callable[[], None]
 
 
 class WatchPoint:
-    """What kazoo calls when a node changed, on behalf of any number of subscribers. In its table until it fires."""
+    """A one-shot watch on a node, which notifies all its subscribers and removes itself from `table` when it fires."""
 
     __slots__ = ("_post", "_table", "key", "subscribers")
 
@@ -27,7 +27,7 @@ class WatchPoint:
         self._post = post
 
     def on_event(self, _event: object) -> None:
-        """Called by kazoo's thread."""
+        """Forward a watch event from kazoo's thread to the event loop."""
         self._post(self.fire)
 
     def fire(self) -> None:

@@ -1,4 +1,4 @@
-"""Level-triggered watching, made of reads and one-shot hints (spec metadata §12.3, "Watches")."""
+"""Builds level-triggered watches from reads and ZooKeeper's one-shot watches (spec metadata §12.3)."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ BACKOFF = Backoff(first=0.2, longest=5.0, jitter=(0.8, 1.2))
 
 
 class Pacer:
-    """Errors inside a watch are retried for ever: after 200 ms, growing to 5 s."""
+    """The backoff for a watch's failed reads, which grows from 200 ms to 5 s."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._random = runtime.random("zookeeper-watch")
 
     async def after_failure(self, what: str, error: Exception, failures: int) -> int:
-        """Wait before trying again; returns the new count of failures in a row."""
+        """Log a failure and sleep before the retry. Returns the new count of consecutive failures."""
         log.warning("%s: %s; retrying", what, error)
         await asyncio.sleep(BACKOFF.jittered(failures, self._random))
         return failures + 1
 
 
 class Subscription:
-    """One node, read again whenever it may have changed. Read first, then wait: no change is missed."""
+    """Watches one znode. Each read sets a watch and `changed` waits for it, so no change is missed."""
 
     def __init__(self, zk: ZooKeeper, path: str) -> None:
         self._zk = zk
@@ -41,7 +41,7 @@ class Subscription:
         self._hint.set()
 
     async def data(self) -> tuple[bytes, Stat] | None:
-        """Data and stat; None if there is no node."""
+        """Read and watch the node's data and stat. Returns None if it does not exist."""
         self._arm(WatchKind.DATA)
         while True:
             try:
@@ -55,7 +55,8 @@ class Subscription:
         return await self._zk.exists(self._path, self._on_hint)
 
     async def children(self) -> tuple[list[str], Stat] | None:
-        """Names and stat; None if there is no node (told when it is created)."""
+        """Read and watch the node's children and stat. Returns None if it does not exist, and watches for its
+        creation."""
         self._arm(WatchKind.CHILDREN)
         while True:
             try:
@@ -70,7 +71,7 @@ class Subscription:
 
     @property
     def current(self) -> bool:
-        """Whether what was read last is what there is, as far as anybody has said."""
+        """Whether no watch has fired since the last read, so that its result still holds."""
         return not self._hint.is_set()
 
     async def changed(self) -> None:
