@@ -1,21 +1,17 @@
-"""The auditor: notices lost bookies and damaged ledgers, and marks what is to be repaired (spec autorecovery-admin §3).
+"""The auditor, which detects lost bookies and marks under-replicated ledgers (spec autorecovery-admin §3).
 
-Theory of operation
+One autorecovery process per cluster is elected auditor. It runs one task at a time, and none while re-replication is
+disabled.
 
-One autorecovery process of a cluster is elected auditor. It does one thing at a time, and nothing while re-replication
-is disabled:
-
-- When bookies come or go, `losses` decides whether an audit of the bookies is due, at once or after
-  `lostBookieRecoveryDelay`. The first audit is due at the start, so nothing that happened without an auditor is missed.
+- When bookies register or leave, `losses` decides whether a bookie audit is due at once or after
+  `lostBookieRecoveryDelay`. A term begins with an audit, so nothing that happened without an auditor is missed.
 - The delay also covers a single bookie that is absent when the term begins (the previous auditor may be restarting),
   and bookies that do not respond to the check of all ledgers. That check is repeated when their delay is over.
 - Without a delay, a cleanly stopped bookie gets a grace period (`restarts`), and the audit is repeated at its end.
-- Writing the delay, if only with the value that it has, asks for an audit: that is how operators trigger one.
-- `auditorPeriodicBookieCheckInterval`, `auditorPeriodicCheckInterval`, `auditorPeriodicPlacementPolicyCheckInterval`
-  and `auditorReplicasCheckInterval` repeat audit, check of all ledgers, placement check and replicas check. The store
-  keeps the time of the last completed check, so a new auditor continues the schedule.
-- An audit that fails, or that is declined because most bookies seem to be gone, is retried after
-  `RETRY_SECONDS`.
+- Operators trigger an audit by writing the delay again with the same value.
+- The audit and the three checks also repeat at their configured intervals. The store keeps the time of each last
+  completed check, so a new auditor continues the schedule.
+- An audit that fails, or is skipped because most bookies seem to be gone, is retried after `RETRY_SECONDS`.
 """
 
 from __future__ import annotations
@@ -45,7 +41,7 @@ from .stats import AuditorStats
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 10.0
-"""Before something that failed is tried again."""
+"""The pause before a failed audit, watch or election is retried."""
 
 
 class Auditor:
@@ -70,12 +66,12 @@ class Auditor:
         self._delays: list[int] = []  # written and not processed yet
         self._audit_at = 0.0  # the first audit is due at once
         self._asked = False
-        """An operator wants the next audit whatever it finds."""
+        """Whether an operator triggered the next audit, which then runs however many bookies are absent."""
         self._checks: dict[CheckKind, float] = {}  # when they are due
         self.replicas = ReplicasReport()
-        """What the last replicas check saw."""
+        """The result of the last replicas check."""
         self.placement = PlacementReport()
-        """What the last placement check saw."""
+        """The result of the last placement check."""
         self._losses = Losses((), 0)
         self._first_audit = True
         self._departed: set[BookieId] = set()  # absent, and found in no ledger
@@ -83,7 +79,7 @@ class Auditor:
         self.stats = AuditorStats()
 
     async def run(self) -> None:
-        """Audit, until cancelled."""
+        """Run audits and periodic checks as they become due, until cancelled."""
         tasks = TaskScope(self._runtime, "auditor")
         try:
             await self._begin()
@@ -134,7 +130,7 @@ class Auditor:
     # --- watches ---
 
     async def _follow(self, news: Callable[[], AsyncGenerator[Any, None]], take: Callable[[Any], None]) -> None:
-        """Pass each update of a watch to `take`, and restart the watch if it ends."""
+        """Pass each update of a watch to `handle`, and restart the watch if it ends."""
         while True:
             with guarded("auditor's watch"):
                 try:
@@ -162,11 +158,11 @@ class Auditor:
         self._delays.append(seconds)
         del self._delays[:-2]  # the last one counts, and whether it was written again
 
-    # --- what is due ---
+    # --- scheduling ---
 
     async def _rest(self) -> None:
         """Wait for a watch event, or until an audit or check is due."""
-        checks = () if self._losses.planned else self._checks.values()  # they wait for an audit that is put off
+        checks = () if self._losses.planned else self._checks.values()  # they wait for a delayed audit
         left = min((self._audit_at, *checks)) - self._runtime.now()
         if left <= 0 or self._bookies_changed or self._delays:
             return
@@ -264,7 +260,7 @@ class Auditor:
             await self._driver.underreplication.set_repair_order(order)
         audit_at = await self._next_audit(report.restarting)
         self.stats.audited(report.marked, report.bytes)
-        self._losses.audited(available | report.restarting)  # those are still to be missed
+        self._losses.audited(available | report.restarting)  # restarting bookies stay under watch
         self._asked = self._first_audit = False
         self._audit_at = audit_at
         _tell("bookie audit", report)

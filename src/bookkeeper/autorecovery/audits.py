@@ -1,19 +1,14 @@
-"""Audits: scans of all ledgers that mark the under-replicated ones (spec autorecovery-admin §3.5, §3.6).
+"""Scans all ledgers to find and mark the under-replicated ones (spec autorecovery-admin §3.5, §3.6).
 
-Theory of operation
+- The *bookie audit* marks every ledger whose ensembles name an unavailable bookie. It reads only metadata, so it also
+  covers a bookie whose cookie is gone.
+- The *check of all ledgers* reads a sample of each ledger (`checker`), and marks it with the bookies that lack entries.
+- The *replicas check* compares every bookie's list of entries with the metadata, and counts the ledgers that have too
+  few copies. It marks nothing, and skips marked and open ledgers, and bookies that return no list. Java's version
+  miscounts (spec §3.8).
 
-- The *bookie audit* compares records with the bookies that are available: a ledger of which an ensemble names one that
-  is not there is marked, whatever that bookie stored. Nothing is asked of bookies. What it concludes follows from
-  the records alone, so a bookie whose cookie is gone counts as well.
-- The *check of all ledgers* reads: each ledger is sampled by the `checker`, and marked with the bookies that lack
-  entries.
-- The *replicas check* asks each bookie which entries it has of a ledger, all of them, by its index, and tells how many
-  ledgers have entries with too few copies. It marks nothing: ledgers that are marked already, and those that are still
-  open, are left out. A bookie that cannot be asked counts for nothing. Java's counts only the last part of its walk,
-  and takes most striped ledgers for damaged (spec §3.8).
-- Ledgers are walked, `AT_ONCE` at a time, and none is kept: memory does not grow with their number.
-- A deleted ledger is skipped, and so is a corrupt record, which is logged. Any other failure ends the walk, and the
-  audit is retried.
+Ledgers are processed in batches, so memory does not grow with their number. Deleted ledgers are skipped, and corrupt
+metadata is logged and skipped. Any other failure ends the scan, and the audit is retried.
 """
 
 from __future__ import annotations
@@ -41,7 +36,7 @@ from .restarts import Restarts
 log = logging.getLogger(__name__)
 
 ENTRIES_IN_A_TURN = 1000
-"""Entries that are compared with what bookies have before others get the loop."""
+"""The entries that the replicas check compares before it yields to the event loop."""
 
 
 @dataclass(slots=True)
@@ -49,17 +44,17 @@ class AuditReport:
     """The result of an audit."""
 
     ledgers: int = 0
-    """Ledgers looked at."""
+    """The number of ledgers examined."""
     marked: int = 0
-    """Ledgers that are marked now because of it."""
+    """The number of ledgers that the audit marked as under-replicated."""
     bytes: int = 0
-    """The length of those that were marked, as far as they are closed."""
+    """The total length of the marked ledgers that are closed."""
     lost: set[BookieId] = field(default_factory=set)
     """Bookies for which ledgers were marked."""
     shapes: Counter[tuple[int, int]] = field(default_factory=Counter)
-    """How many ledgers had so many fragments, on so many bookies; of a check of all ledgers."""
+    """The number of ledgers by (fragments, bookies). Only the check of all ledgers fills it."""
     ranking: Ranking = field(default_factory=Ranking)
-    """Of the ledgers that a bookie audit marked."""
+    """The repair order of the ledgers that a bookie audit marked."""
     silent: set[BookieId] = field(default_factory=set)
     """Bookies that did not respond to a check of all ledgers."""
     restarting: set[BookieId] = field(default_factory=set)
@@ -71,7 +66,7 @@ class ReplicasReport:
     """The result of the replicas check. Each ledger is counted once, by its entry with the fewest copies."""
 
     ledgers: int = 0
-    """Ledgers looked at."""
+    """The number of ledgers examined."""
     NUM_LEDGERS_HAVING_NO_REPLICA_OF_AN_ENTRY: int = 0
     NUM_LEDGERS_HAVING_LESS_THAN_AQ_REPLICAS_OF_AN_ENTRY: int = 0
     NUM_LEDGERS_HAVING_LESS_THAN_WQ_REPLICAS_OF_AN_ENTRY: int = 0
@@ -100,7 +95,7 @@ async def walk(driver: MetadataDriver, at_once: int, look: Callable[[int], Await
 
 
 async def unneeded(driver: MetadataDriver, bookies: Collection[BookieId]) -> set[BookieId]:
-    """Return the given bookies that no ledger names. Stops reading when none is left. Raises `MetadataError`."""
+    """Return those of the bookies that no ledger's ensembles contain. Raises `MetadataError`."""
     left = set(bookies)
     if left:
         async with aclosing(records(driver.ledgers)) as found:
@@ -115,9 +110,10 @@ async def unneeded(driver: MetadataDriver, bookies: Collection[BookieId]) -> set
 async def audit_bookies(
     driver: MetadataDriver, available: Collection[BookieId], restarts: Restarts | None = None
 ) -> AuditReport:
-    """Mark every ledger that names a bookie which is not available. Raises `MetadataError`.
+    """Mark as under-replicated every ledger that has an unavailable bookie. Raises `MetadataError`.
 
-    A closed ledger that waits for one of `restarts` is left out. An open one is not: the bookie may miss entries.
+    A closed ledger is skipped while its bookie is within a grace period of `restarts`. An open one is not, because the
+    bookie may miss entries.
     """
     report = AuditReport()
 

@@ -1,4 +1,4 @@
-"""Fills the gaps of marked ledgers in place, for a cluster without autorecovery (spec autorecovery-admin §4.7).
+"""Copies missed entries to running bookies, for a cluster without autorecovery (spec autorecovery-admin §4.7).
 
 This is the part of a replication worker's job that changes no ledger metadata and fences no writer. It takes the same
 lock, and removes a mark on the same evidence, so it may run beside workers and the operator's commands.
@@ -35,7 +35,7 @@ class CatchUp:
         self._slots = asyncio.Semaphore(COPIES_AT_ONCE)
 
     async def run(self, ledger_ids: Sequence[int]) -> None:
-        """Try each ledger once. One that is locked or stays incomplete keeps its mark."""
+        """Try once to copy each ledger's missed entries. A locked or still incomplete one stays under-replicated."""
         outcomes = await asyncio.gather(*map(self._settle, ledger_ids), return_exceptions=True)
         for ledger_id, outcome in zip(ledger_ids, outcomes, strict=True):
             if isinstance(outcome, BookKeeperError):
@@ -58,13 +58,15 @@ class CatchUp:
         await use_lock(self._runtime, await self._marks.acquire(ledger_id, with_mark=True), is_complete)
 
     async def _awaits_outsider(self, record: LedgerMetadata) -> bool:
-        """Whether an open ledger's mark names a bookie outside its ensembles. After a restore, that bookie may hold the
-        last entries, and only the mark says so."""
+        """Return whether an open ledger's under-replication mark names a bookie outside its ensembles.
+
+        After a restore, that bookie may hold the last entries, and only the mark says so.
+        """
         mark = None if record.closed else await self._marks.info(record.ledger_id)
         return mark is not None and bool(set(mark.replicas).difference(*record.ensembles.values()))
 
     async def _fill(self, ledger_id: int) -> LedgerMetadata | None:
-        """Fill a ledger's gaps, and return its record if it is fully replicated now."""
+        """Copy a ledger's missed entries, and return its metadata if it is now fully replicated."""
         async with self._slots:
             record, last_confirmed = await self._repair.read(ledger_id)
             damages = await self._repair.fill_gaps(record, last_confirmed, 0)

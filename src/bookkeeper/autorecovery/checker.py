@@ -1,14 +1,9 @@
-"""The ledger checker: which copies of a ledger are not where its record says (spec autorecovery-admin §5.2).
+"""Checks whether a ledger's replicas are where its metadata says (spec autorecovery-admin §5.2).
 
-Theory of operation
-
-- A bookie that is not available has nothing, without being asked: also where nothing was stored on it yet, so that a
-  record never goes on naming one that is gone.
-- Of any other bookie a sample of its entries is read: the first and the last of each fragment, and so many per cent of
-  those between. A copy counts if its digest and ids are right: there is one answer to what a good copy is
-  (`client.reads.replicas`). Java's checker looks at presence only.
-- The end of a ledger that is not closed is looked at up to the last entry known to be confirmed. Beyond it nothing need
-  be anywhere.
+- An unavailable bookie always counts as bad, even if it stores no entries, so that the metadata stops naming it.
+- From every other bookie, the first and last entry of each fragment are read, plus a percentage of those between.
+  Unlike in Java, a copy counts only if its digest and ids are right (`client.reads.replicas`).
+- A ledger that is not closed is checked only up to its last add confirmed.
 """
 
 from __future__ import annotations
@@ -27,12 +22,12 @@ from ..types import BookieId, DigestType
 from .fragments import Fragment, fragments_of
 
 READS_AT_ONCE = 512
-"""Entries of one bookie that are asked for together, unless `inFlightReadEntryNumInLedgerChecker` is less."""
+"""The most reads in flight to one bookie, unless `inFlightReadEntryNumInLedgerChecker` is lower."""
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """A fragment, and the indexes of its ensemble whose bookies do not have what they must."""
+    """An under-replicated fragment, with the ensemble indexes of the bookies that lack entries or are unavailable."""
 
     fragment: Fragment
     bad: frozenset[int]
@@ -41,15 +36,16 @@ class Damage:
 
     @property
     def bookies(self) -> list[BookieId]:
-        """Those bookies."""
+        """The bookies that lack entries or are unavailable, in ensemble order."""
         return [self.fragment.ensemble[index] for index in sorted(self.bad)]
 
 
 class LedgerChecker:
-    """Reads and compares; changes nothing."""
+    """Finds a ledger's under-replicated fragments by reading a sample of its entries from each bookie."""
 
     def __init__(self, runtime: Runtime, context: ClientContext, *, in_flight: int = -1) -> None:
-        """`in_flight`: entries that are asked for together, not positive for `READS_AT_ONCE`."""
+        """Create a checker with at most `in_flight` concurrent reads per bookie, or a default if that is not
+        positive."""
         self._context = context
         self._random = runtime.random("ledger checker")
         self._at_once = min(in_flight, READS_AT_ONCE) if in_flight > 0 else READS_AT_ONCE
@@ -57,9 +53,9 @@ class LedgerChecker:
     async def check(
         self, metadata: LedgerMetadata, last_confirmed: int, available: Collection[BookieId], percentage: int
     ) -> list[Damage]:
-        """The damaged fragments of a ledger, ascending; empty if it is whole.
+        """Return a ledger's under-replicated fragments, in order.
 
-        `percentage` of the entries between the first and the last of each bookie are looked at.
+        Reads each bookie's first and last entry of a fragment, and `percentage` percent of those between.
         """
         replicas = Replicas(self._context, metadata, digest_of(metadata))
         found = []
@@ -80,7 +76,7 @@ class LedgerChecker:
         return Damage(fragment, gone.union(failed), frozenset(fragment.ensemble[index] for index in silent))
 
     async def _first_bad(self, replicas: Replicas, fragment: Fragment, index: int, percentage: int) -> Reply | None:
-        """The first response that is no good copy; None if the bookie has the whole sample."""
+        """Read a sample of a fragment from one bookie. Returns its first response that is not a valid copy, or None."""
         bookie = fragment.ensemble[index]
         sample = fragment.sample(index, percentage, self._random)
         while entries := [*islice(sample, self._at_once)]:
@@ -91,5 +87,5 @@ class LedgerChecker:
 
 
 def digest_of(metadata: LedgerMetadata) -> Digest:
-    """With what the ledger's entries were packaged. The oldest records do not say: then only ids are compared."""
+    """Return the ledger's digest algorithm. The oldest metadata format has none, so only ids are then checked."""
     return digest_for(metadata.digest_type or DigestType.DUMMY, metadata.password or b"")

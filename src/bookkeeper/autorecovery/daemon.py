@@ -1,6 +1,6 @@
-"""Autorecovery: an auditor that waits to be elected, and a replication worker (spec autorecovery-admin §1, §6).
+"""Runs autorecovery: a replication worker and a candidate for auditor (spec autorecovery-admin §1, §6).
 
-Any number of processes run it, beside bookies or in them. They share the work by the locks in the store.
+Any number of processes may run it, beside bookies or in them. Locks in the metadata store divide the work.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class AutoRecovery:
         driver: MetadataDriver,
         client: BookKeeper,
     ) -> None:
-        """`own` is this process's name in the auditor election."""
+        """Set up the replication worker. `own` is this process's name in the auditor election."""
         self._runtime = runtime
         self._config = config
         self._own = own
@@ -74,7 +74,7 @@ class AutoRecovery:
         self.repair = repair_with(runtime, config, driver, client, pace=self.pace)
         self.worker = ReplicationWorker(runtime, config, driver, client, self.repair)
         self.auditor: Auditor | None = None
-        """While it is elected."""
+        """The auditor, while this process is elected."""
         self.running = False
         self._vote_changes = 0
 
@@ -98,7 +98,8 @@ class AutoRecovery:
             await tasks.close()
 
     async def run_until_restore(self) -> None:
-        """Run until a restore may have brought back this session's released locks or votes. Then close the driver."""
+        """Run autorecovery until a restore of the metadata store may have brought back this session's released locks or
+        votes. The caller must then close the driver."""
 
         def state() -> bytes:
             return b"%d %d" % (self.worker.lock_changes, self._vote_changes)
@@ -170,7 +171,7 @@ async def run_autorecovery(
     own: BookieId,
     begins: Callable[[AutoRecovery], None] = lambda _: None,
 ) -> None:
-    """Run until cancelled, retrying while the store is unreachable. Calls `begins` at each start.
+    """Run autorecovery until cancelled, retrying while the store is unreachable. Calls `begins` at each start.
 
     Raises `ConfigurationError` if it can never start. After one start, every error is retried.
     """

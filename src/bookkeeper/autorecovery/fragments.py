@@ -1,13 +1,11 @@
-"""The parts of a ledger, and what must be on which bookie. No I/O (spec autorecovery-admin §5.1).
+"""Divides a ledger into fragments, and computes which entries each bookie must store (spec autorecovery-admin §5.1).
 
-Theory of operation
+A *fragment* runs from an ensemble's first entry id to the entry before the next ensemble's. That first id identifies
+it, because two ensembles may have the same bookies.
 
-- A ledger has a *fragment* for every ensemble of its record: from that ensemble's key to the entry before the next key.
-- A fragment is *settled* when nothing is added to it any more: all fragments of a closed ledger, and those of an open
-  one that lie below its current ensemble, once everything below that is known to be confirmed. Only settled fragments
-  are copied. Where a writer, or the recovery of its ledger, may still be at work, an entry that is not there may yet
-  come, and one that is there may not be part of the ledger.
-- Fragments are told apart by their keys. Two ensembles of one ledger may name the same bookies.
+A fragment is *settled* when nothing can be added to it: in a closed ledger always, and in an open one if it precedes
+the current ensemble and all entries before that are confirmed. Only settled fragments are moved. In others, a missing
+entry may still arrive, and a present one may not become part of the ledger. No I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ class Fragment:
 
     ledger_id: int
     first: int
-    """Its key in the record."""
+    """The first entry id, which is the ensemble's key in the metadata."""
     last: int
     """`first - 1` if it is empty."""
     ensemble: tuple[BookieId, ...]
@@ -46,7 +44,7 @@ class Fragment:
         return self.first <= entry_id <= self.last and (index - entry_id) % size < self.quorums.write_quorum
 
     def holds(self, index: int) -> Iterator[int]:
-        """The entries that the bookie at an index of the ensemble must have, ascending."""
+        """Yield the entry ids that the bookie at an ensemble index must store, in ascending order."""
         entries = range(self.first, self.last + 1)
         if self.lost is not None:
             return (entry for entry in entries if self.needs(index, entry))
@@ -54,15 +52,15 @@ class Fragment:
         return iter(entries) if size == quorum else (entry for entry in entries if (index - entry) % size < quorum)
 
     def part(self, first: int, last: int) -> Fragment:
-        """The same fragment, limited to these entries."""
+        """Return a copy of the fragment, limited to the entries from `first` to `last`."""
         return replace(self, first=max(first, self.first), last=min(last, self.last))
 
     def with_bookies(self, chosen: Mapping[int, BookieId]) -> Fragment:
-        """The same fragment, with other bookies at these ensemble indexes."""
+        """Return a copy of the fragment with other bookies at these ensemble indexes."""
         return replace(self, ensemble=tuple(chosen.get(index, bookie) for index, bookie in enumerate(self.ensemble)))
 
     def fewest_copies(self, available: Collection[BookieId]) -> int:
-        """The number of available bookies in the worst write set, among those that hold or may hold entries."""
+        """Return the lowest number of available bookies in any write set that holds, or may yet hold, an entry."""
         size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
         entries = range(self.first, self.last + 1 if self.settled else self.first + size)
         present = [bookie in available for bookie in self.ensemble] * 2
@@ -108,10 +106,7 @@ class Fragment:
 
 
 def fragments_of(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment]:
-    """All fragments of a ledger, ascending.
-
-    `last_confirmed`: the last entry known to be confirmed; of a closed ledger its end.
-    """
+    """Return all fragments of a ledger in order. Unless it is closed, the last one ends at `last_confirmed`."""
     keys, lost = [*metadata.ensembles], lost_entries(metadata)
     end = metadata.last_entry_id if metadata.closed else last_confirmed
     return [
@@ -136,14 +131,14 @@ def _settled(metadata: LedgerMetadata, first: int, last_confirmed: int) -> bool:
 
 
 def bookies_of(metadata: LedgerMetadata) -> frozenset[BookieId]:
-    """All bookies that the record names."""
+    """Return the bookies of all of a ledger's ensembles."""
     return frozenset(bookie for ensemble in metadata.ensembles.values() for bookie in ensemble)
 
 
 def open_end(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment]:
-    """The fragments that a writer or a recovery may still add to (spec §4.4); none if the ledger is closed.
+    """Return the fragments that a writer or a recovery may still add to (spec §4.4). A closed ledger has none.
 
-    Where the last confirmed is behind the current ensemble, the ensemble before it counts as well.
+    If the last add confirmed is behind the current ensemble, the fragment before it counts too.
     """
     if metadata.closed:
         return []
@@ -152,5 +147,5 @@ def open_end(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment]:
 
 
 def open_end_at_risk(metadata: LedgerMetadata, last_confirmed: int, writable: Collection[BookieId]) -> bool:
-    """Whether the end of a ledger that is not closed lies on bookies that take no writes."""
+    """Return whether a ledger is not closed, and a fragment that may still grow has a bookie that is not writable."""
     return any(fragment.gone(writable) for fragment in open_end(metadata, last_confirmed))

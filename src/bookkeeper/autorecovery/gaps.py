@@ -1,4 +1,4 @@
-"""Finding the entries that a running bookie lacks, so that they can be copied to it in place.
+"""Finds the entries that a running bookie lacks, so that they can be copied to it in place.
 
 A writer without a spare bookie continues on its ack quorum, which leaves gaps in the middle of a fragment where the
 checker's sample does not look. The bookie's list of entries shows them. A bookie that returns no list is asked for
@@ -30,7 +30,7 @@ LIST_SECONDS = 60.0
 
 
 class GapFinder:
-    """Examines one ledger once: each bookie's list is requested once and then kept."""
+    """Finds the entries of one ledger that its bookies lack. Each bookie's list of entries is fetched only once."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
@@ -48,7 +48,7 @@ class GapFinder:
     async def with_tail(
         self, fragment: Fragment, peers: Collection[BookieId], outsiders: Collection[BookieId]
     ) -> Fragment:
-        """Extend an open ledger's last fragment over what the peers hold: it may have been acknowledged.
+        """Extend an open ledger's last fragment over the later entries that `peers` hold, which may be acknowledged.
 
         `outsiders` are bookies outside the ensemble that may hold entries too, as after a metadata restore.
         """
@@ -64,7 +64,7 @@ class GapFinder:
         return replace(fragment, last=following - 1)
 
     async def missing(self, fragment: Fragment, index: int, *, verify: bool) -> AsyncGenerator[list[int], None]:
-        """The entries that the bookie at an index lacks, ascending, in non-empty groups.
+        """Yield the entry ids that the bookie at an ensemble index lacks, in ascending, non-empty groups.
 
         With `verify` every copy is read, so that damaged ones count too. Raises `BKError` if the bookie is unreachable.
         """
@@ -77,7 +77,10 @@ class GapFinder:
             await asyncio.sleep(0)
 
     async def first_missing(self, fragment: Fragment, index: int, *, verify: bool) -> int | None:
-        """Return an entry that the bookie at an index lacks, or None. As `missing`, but always reads both ends."""
+        """Return an entry id that the bookie at an ensemble index lacks, or None if it has all.
+
+        The first and last entries are always read. With `verify`, all are.
+        """
         if (ends := fragment.ends(index)) is None:
             return None
         if not verify and (found := await self._unreadable(fragment.ensemble[index], sorted({*ends}))):

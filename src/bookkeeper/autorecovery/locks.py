@@ -18,7 +18,7 @@ class LockLostError(BookKeeperError):
 
 
 async def while_held(tasks: TaskScope, lock: LedgerLock, work: Coroutine[Any, Any, T]) -> T:
-    """Work on a ledger until it is done or the lock is lost, which raises `LockLostError`."""
+    """Run `work` and return its result. If the ledger's lock is lost first, cancel it and raise `LockLostError`."""
     working = tasks.spawn(work, name=f"ledger {lock.ledger_id}")
     lost = tasks.spawn(lock.lost.wait(), name="lock")
     try:
@@ -33,7 +33,8 @@ async def while_held(tasks: TaskScope, lock: LedgerLock, work: Coroutine[Any, An
 
 
 async def use_lock(runtime: Runtime, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
-    """Run `work` as `while_held` does, and release the lock. A true result also removes the mark."""
+    """Run `work` while a ledger's lock is held, then release the lock. If `work` returns True, also clear the ledger's
+    under-replication mark. Raises `LockLostError`."""
     tasks = TaskScope(runtime, "ledger lock", lambda *_: None)  # `while_held` raises the error
     unmark = False
     try:

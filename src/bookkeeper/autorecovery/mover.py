@@ -1,6 +1,7 @@
 """Moves replicas to other bookies. Repair, `shell recover`, rebalancing and the Spark jobs all use this sequence.
 
-It keeps one invariant, wherever the process dies: a replica that the metadata names is complete or marked.
+It keeps one invariant, wherever the process dies: every replica that the metadata names is complete, or its ledger is
+marked as under-replicated.
 
 1. *Lock.* A bookie drops a copy that the metadata does not name, but only under the ledger's replication lock.
 2. *Copy* every entry, whatever the target already holds.
@@ -51,7 +52,10 @@ class CopyMissingError(BookKeeperError):
 
 
 class Mover:
-    """The moves of one ledger under one lock. `Repair.locked` takes the lock, and confirms and unmarks afterwards."""
+    """Moves one ledger's replicas under its replication lock: copies, verifies, and then updates the metadata.
+
+    `Repair.locked` takes the lock, and afterwards confirms the moves and clears the mark.
+    """
 
     def __init__(
         self, context: ClientContext, standing: Standing, lock: LedgerLock, copy: CopyFragment, flush_seconds: float
@@ -70,12 +74,13 @@ class Mover:
         return max(0.0, self._stable_at - self._context.runtime.now())
 
     async def move(self, record: LedgerMetadata, changes: Changes, avoided: Sequence[BookieId] = ()) -> LedgerMetadata:
-        """Run `copy` and `commit`."""
+        """Copy fragments to their new bookies, and then update the ensembles. Returns the new metadata."""
         await self.copy(record, changes, avoided)
         return await self.commit(record, changes)
 
     async def copy(self, record: LedgerMetadata, changes: Changes, avoided: Sequence[BookieId] = ()) -> None:
-        """Copy the entries, reading from `avoided` last. Raises `ReadError`, or the `BKError` of a target."""
+        """Copy fragments to their new bookies, reading from `avoided` last. Raises `ReadError`, or a target's
+        `BKError`."""
         for fragment, chosen in changes.items():
             assert fragment.settled
             for target in chosen.values():
@@ -84,7 +89,7 @@ class Mover:
             await self._copy(record, fragment, chosen, avoided)
 
     async def commit(self, record: LedgerMetadata, changes: Changes) -> LedgerMetadata:
-        """Verify the copies, make all changes or none, and return the new record.
+        """Verify the new replicas, update all changed ensembles atomically, and return the new metadata.
 
         Raises `CopyMissingError`, `BKError`, `MetadataError`; `SupersededError` if a fragment changed meanwhile.
         """

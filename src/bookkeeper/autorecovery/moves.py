@@ -1,19 +1,13 @@
 """Chooses a fragment's replacement bookies and builds the new metadata. No I/O (spec autorecovery-admin §5.3, §5.4).
 
-Theory of operation
-
-- Every index of the ensemble whose bookie does not have what it must is given another bookie: by the placement policy,
-  never one that is bad for this fragment, and never one that is in the ensemble already.
-- Where there are not enough others, a bookie that is there and only lacks copies gets them where it is, and of those
-  that are gone as many are replaced as can be. Java's worker then does nothing, and a ledger of which two living
-  bookies lack an entry is never fully replicated again in a cluster with one to spare.
-- The record is changed only after every target has acknowledged every entry that is its own. Before that, readers would
-  be sent to copies that are not there, and recovery would count their absence as proof.
-- The change goes through only if the fragment is as it was when its copies were planned. If another repair has changed
-  its ensemble meanwhile, the same bookie could come to stand in it twice, and a ledger with two copies on one bookie
-  has one copy. Then the ledger is checked again.
-- Where nothing is missing, but an ensemble does not adhere to the placement policy, the policy says which bookies it
-  should have instead; the indexes that get another one are copied in the same way. Members may change places.
+- The placement policy picks a replacement for each bad ensemble index, never a bad bookie or one in the ensemble.
+- With too few spares, a running bookie gets its missing entries in place, and as many lost ones as possible are
+  replaced. Java's worker does nothing then, and may never repair the ledger.
+- The metadata changes only after every target has acknowledged all its entries. Otherwise readers would be sent to
+  missing copies, and recovery would count their absence as proof.
+- The change applies only if the fragment is unchanged since planning. After a concurrent repair, one bookie could
+  otherwise appear in the ensemble twice, and count as two copies. The ledger is then checked again.
+- An ensemble that violates the placement policy is replaced in the same way. Its bookies may change positions.
 """
 
 from __future__ import annotations
@@ -77,7 +71,7 @@ def _targets(
 
 
 def misplaced(metadata: LedgerMetadata, judge: Callable[[Sequence[BookieId], Quorums], Adherence]) -> list[Fragment]:
-    """The fragments of a closed ledger that do not adhere to the placement policy, ascending."""
+    """Return the fragments of a closed ledger that violate the placement policy, in order."""
     return [
         fragment
         for fragment in fragments_of(metadata, metadata.last_entry_id)
@@ -92,13 +86,13 @@ def differences(fragment: Fragment, ensemble: Sequence[BookieId]) -> dict[int, B
 
 
 def copies(fragment: Fragment, chosen: Mapping[int, BookieId], first: int, last: int) -> dict[BookieId, list[int]]:
-    """For each chosen bookie, the entries from `first` to `last` that it needs, ascending."""
+    """Return the entry ids from `first` to `last` that each replacement bookie must store."""
     part = fragment.part(first, last)
     return {chosen[index]: [*part.holds(index)] for index in sorted(chosen)}
 
 
 def is_moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId]) -> bool:
-    """Whether the record names the new bookies."""
+    """Return whether the metadata already has the replacement bookies in this fragment's ensemble."""
     return record.ensembles.get(fragment.first) == fragment.with_bookies(chosen).ensemble
 
 

@@ -1,15 +1,9 @@
-"""Ledgers that do not lie where the placement policy wants them (spec autorecovery-admin §3.7, §4.5).
+"""The auditor's check for ledgers that violate the placement policy (spec autorecovery-admin §3.7, §4.5).
 
-Theory of operation
-
-- A ledger is judged when it is closed: as its worst fragment stands. Until then its writer may still change it. Bookies
-  are not asked; locations and records say all.
-- A ledger that does not adhere lacks no copies. So it is marked only where the operator wants such ledgers moved, and
-  the mark names no bookie. A worker that takes it copies first and changes the record afterwards (`repair`).
-- What no bookies can better stays where it is. It is no failure, and its mark goes: the next check marks it again, when
-  there may be other bookies. Java keeps such marks, and its workers keep trying.
-- On the way the check counts marks that are older than `underreplicatedLedgerRecoveryGracePeriod`: repair does not get
-  on.
+- Only closed ledgers are checked, each by its worst fragment. The check reads metadata, and contacts no bookie.
+- Such a ledger lacks no copies. It is marked only if the operator wants it moved, and the mark names no bookie.
+- If no better ensemble exists, the worker clears the mark, and the next check sets it again. Java's keeps retrying.
+- The check also counts marks older than `underreplicatedLedgerRecoveryGracePeriod`, which show that repair is stuck.
 """
 
 from __future__ import annotations
@@ -30,12 +24,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class PlacementReport:
-    """What the placement check saw."""
+    """The result of the auditor's placement policy check."""
 
     ledgers: int = 0
-    """Ledgers looked at."""
+    """The number of closed ledgers examined."""
     marked: int = 0
-    """Ledgers that are marked now because of it."""
+    """The number of ledgers that the check marked to be moved."""
     NUM_LEDGERS_NOT_ADHERING_TO_PLACEMENT_POLICY: int = 0
     NUM_LEDGERS_SOFTLY_ADHERING_TO_PLACEMENT_POLICY: int = 0
     NUM_UNDERREPLICATED_LEDGERS_ELAPSED_RECOVERY_GRACE_PERIOD: int = 0
@@ -43,7 +37,7 @@ class PlacementReport:
     """Not a Java name. They are not marked: `bookkeeper rebalance` moves them."""
 
     def count(self, stands: Adherence) -> None:
-        """One ledger."""
+        """Count a ledger by how well it adheres to the placement policy."""
         self.ledgers += 1
         if stands is Adherence.FAIL:
             self.NUM_LEDGERS_NOT_ADHERING_TO_PLACEMENT_POLICY += 1
@@ -54,9 +48,10 @@ class PlacementReport:
 async def check_placement(
     driver: MetadataDriver, placement: Placement, *, mark: bool, overdue_before: int | None
 ) -> PlacementReport:
-    """Judge all closed ledgers. `mark`: those that do not adhere are to be moved. Raises `MetadataError`.
+    """Check all closed ledgers against the placement policy. Raises `MetadataError`.
 
-    `overdue_before`: marks that are older are counted (milliseconds of the wall clock); None: none is.
+    - `mark`: mark the violating ledgers, so that workers move them.
+    - `overdue_before`: also count the under-replication marks older than this time, in epoch milliseconds.
     """
     report = PlacementReport()
     if overdue_before is not None:

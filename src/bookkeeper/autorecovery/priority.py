@@ -1,4 +1,4 @@
-"""Repair order: ledgers with the fewest surviving copies go first.
+"""Orders repairs so that the ledgers with the fewest surviving copies go first.
 
 The auditor reads every ledger's metadata anyway, so it ranks the ledgers and publishes the urgent ones in one record.
 Workers take those first, and then any marked ledger. The record is advisory: marks alone say what needs repair, and
@@ -26,18 +26,18 @@ REFRESH_SECONDS = 1.0
 
 
 class Ranking:
-    """The ledgers that one audit marked, by their number of surviving copies."""
+    """The under-replicated ledgers that one audit found, grouped by their number of surviving copies."""
 
     def __init__(self) -> None:
         self._tiers: dict[int, list[int]] = {}
 
     def add(self, ledger_id: int, copies: int) -> None:
-        """A ledger without any copy is not ranked, because there is nothing to read it from."""
+        """Rank a ledger by its surviving copies. One without any is skipped, because it cannot be copied."""
         if copies > 0 and len(tier := self._tiers.setdefault(copies, [])) < MAX_RANKED:
             tier.append(ledger_id)
 
     def encode(self, now_ms: int) -> bytes:
-        """The record. The least urgent tier is implied."""
+        """Encode the repair order for the metadata store. The least urgent group is left out."""
         lines, capacity = [], MAX_RANKED
         for copies in sorted(self._tiers)[:-1]:
             tier = self._tiers[copies][:capacity]
@@ -47,7 +47,7 @@ class Ranking:
 
 
 def decode_tiers(data: bytes) -> list[list[int]]:
-    """The ledger ids of a record, most urgent first. An unreadable record ranks nothing."""
+    """Parse a stored repair order into groups of ledger ids, most urgent first. An unreadable one gives no groups."""
     header, *lines = data.split(b"\n")
     if header.startswith(b"1 ") and all(word.isdigit() and len(word) < 20 for word in data.split()):
         return [[*map(int, line.split())] for line in lines]
@@ -57,7 +57,7 @@ def decode_tiers(data: bytes) -> list[list[int]]:
 
 
 class RepairQueue:
-    """Locks marked ledgers, the urgent ones first. One call at a time."""
+    """Hands out locks on under-replicated ledgers, the most urgent first. Calls must not overlap."""
 
     def __init__(self, runtime: Runtime, marks: UnderreplicationStore, tasks_per_second: float) -> None:
         self._runtime = runtime
@@ -69,7 +69,7 @@ class RepairQueue:
         self._urgent: list[int] = []  # the most urgent is last
 
     async def take(self) -> LedgerLock:
-        """Wait for a marked ledger and lock it. Raises `MetadataError`."""
+        """Wait for an under-replicated ledger and lock it. Raises `MetadataError`."""
         await self._refresh()
         while self._urgent:
             ledger_id = self._urgent.pop()

@@ -1,19 +1,15 @@
 """Re-replicates one ledger: copies missing entries, then updates its metadata (spec autorecovery-admin §4.3, §5.3).
 
-Theory of operation
-
-- A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`).
-- A target must have room for the copy (`space`). The last copy of an entry may use more of it than others, and
-  only it may go to a bookie that is refilling.
-- Fragments to which something may still be added are not moved: see `worker`.
+- A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`). One that only
+  violates the placement policy is moved in the same way. A failed fragment does not stop the others.
+- A target must have room for the copy (`space`). The last copy of an entry may use more of it than others, and only it
+  may go to a bookie that is refilling.
+- Fragments that can still grow are not moved (see `worker`).
 - Every running member gets the entries that it lacks in place (`fill_gaps`). The mark cannot say which do: it may name
   a bookie's former id, or only one of several.
 - After a copy failed on an unreadable entry, the next attempt reads that entry first. Otherwise every attempt would
   write the fragment's beginning to a healthy bookie again.
-- A fragment that cannot be repaired does not keep the others from it.
-- Where it is known which entries a bookie lacks or has damaged, and it runs, those are written to it again (`mend`).
-- A fragment that lacks nothing, but does not lie where the placement policy wants it, is moved in the same steps.
-- An entry that its ensemble cannot supply is read from another bookie that the mark or the record names. After an
+- An entry that its ensemble cannot supply is read from another bookie that the mark or the metadata names. After an
   interrupted move or a metadata restore, such a bookie may have the only copy.
 """
 
@@ -89,13 +85,13 @@ class Repair:
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
 
     async def available(self) -> frozenset[BookieId]:
-        """The bookies that are registered now, for writes or for reads only. Raises `MetadataError`."""
+        """Read the currently registered bookies, writable or read-only, from the store. Raises `MetadataError`."""
         writable = await self._driver.discovery.list(Mode.WRITABLE)
         read_only = await self._driver.discovery.list(Mode.READ_ONLY)
         return writable.value | read_only.value
 
     async def read(self, ledger_id: int) -> tuple[LedgerMetadata, int]:
-        """Return a ledger's current record and its last add confirmed, without fencing. Raises `BKError`."""
+        """Return a ledger's current metadata and its last add confirmed, without fencing. Raises `BKError`."""
         record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
         if record.closed:
             return record, record.last_entry_id
@@ -103,13 +99,14 @@ class Repair:
             return await self._client.get_ledger_metadata(ledger_id), reader.last_add_confirmed
 
     def mover(self, lock: LedgerLock) -> Mover:
-        """Create a mover for a caller that holds the lock, and removes the mark only after `fill_gaps`."""
+        """Create a `Mover` for a locked ledger. The caller must run `fill_gaps` before it clears the ledger's mark."""
         return Mover(self._context, self.standing, lock, self.copy, self._flush_seconds)
 
     async def locked(self, ledger_id: int, work: Callable[[Mover], Awaitable[None]]) -> None:
-        """Run `work` under the ledger's lock, confirm its moves, and remove the mark if only they made it.
+        """Lock a ledger, run `work` with a `Mover`, and verify its moves again.
 
-        Raises `LockHeld`, `LockLostError`, and as `Mover.confirm`.
+        The under-replication mark is cleared only if these moves alone set it. Raises `LockHeld`, `LockLostError`, and
+        the errors of `Mover.confirm`.
         """
 
         async def confirmed() -> bool:
@@ -121,7 +118,8 @@ class Repair:
         await use_lock(self._context.runtime, lock, confirmed)
 
     async def settle(self, ledger_id: int) -> None:
-        """Fill a marked ledger's gaps, and remove the mark if nothing else is missing. Raises `MetadataError`."""
+        """Copy an under-replicated ledger's missing entries in place, and clear its mark if it is then complete. Raises
+        `MetadataError`."""
 
         async def is_complete() -> bool:
             try:
@@ -142,7 +140,8 @@ class Repair:
                 pass  # the mark stays for autorecovery
 
     async def may_be_skipping(self, record: LedgerMetadata) -> bool:
-        """Whether a writer may still be skipping a bookie that the ledger's mark names."""
+        """Return whether a ledger's writer may still be skipping a failed bookie, because the ledger is not closed and
+        its under-replication mark names a bookie of the current ensemble."""
         mark = None if record.closed else await self._driver.underreplication.info(record.ledger_id)
         return mark is not None and any(bookie in mark.replicas for bookie in record.last_ensemble[1])
 
@@ -151,7 +150,7 @@ class Repair:
         return await self._checker.check(metadata, last_confirmed, await self.standing.available(), percentage)
 
     async def fill_gaps(self, record: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
-        """Compare every running member's entries with those that it must have, and copy the missing ones in place.
+        """Copy to each running bookie of a ledger's ensembles the entries that it should have but lacks.
 
         Returns the damage that remains; the mark may be removed only if there is none. Raises `MetadataError`.
         """
@@ -196,7 +195,7 @@ class Repair:
         *,
         verify: bool,
     ) -> int:
-        """Fill the gaps of one bookie in one fragment, and return the number of entries copied."""
+        """Copy the entries of a fragment that one bookie lacks to it, and return how many there were."""
         bookie, copied = fragment.ensemble[index], 0
         avoided = [bookie, *silent]
         if not record.closed and fragment.first == record.last_ensemble[0]:
@@ -211,11 +210,12 @@ class Repair:
         return copied
 
     async def _listable(self, bookies: Sequence[BookieId]) -> list[BookieId]:
-        """Leave out Java's bookies, whose default engine never responds to a request for a list of entries."""
+        """Filter out Java bookies, whose default engine never responds to a request for a list of entries."""
         return [each for each in bookies if not await self.standing.is_java(each)]
 
     async def repair(self, mover: Mover, record: LedgerMetadata, damages: Sequence[Damage]) -> int:
-        """Repair the given fragments that can no longer grow, and return how many succeeded. Others are logged."""
+        """Re-replicate those damaged fragments that can no longer grow, and return how many succeeded. Logs
+        failures."""
         repaired = 0
         before = await self.standing.available()
         for damage in damages:
@@ -304,7 +304,10 @@ class Repair:
         limit: float,
         excluded: Collection[BookieId] = (),
     ) -> dict[int, BookieId]:
-        """Pick targets that a copy does not fill beyond `limit`. Raises `NotEnoughBookiesError`, `MetadataError`."""
+        """Choose target bookies whose disks a fragment's copy does not fill beyond the fraction `limit`.
+
+        Raises `NotEnoughBookiesError` and `MetadataError`.
+        """
         crowded: list[BookieId] = []
         refilling: list[BookieId] = []
         while True:
@@ -330,7 +333,7 @@ class Repair:
         return [bookie for bookie in bookies if await self.standing.is_refilling(bookie)]
 
     async def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
-        """The bad bookies for which the placement policy has a spare with room. Raises `MetadataError`."""
+        """Return a fragment's bad bookies for which a replacement with enough space exists. Raises `MetadataError`."""
         try:
             chosen = await self._possible_targets(record, damage, ())
         except NotEnoughBookiesError:
@@ -354,16 +357,16 @@ class Repair:
     async def repair_fragment(
         self, mover: Mover, record: LedgerMetadata, damage: Damage, excluded: Sequence[BookieId] = ()
     ) -> LedgerMetadata:
-        """Give each bad index of a settled fragment another bookie, none of `excluded`; returns the new record.
+        """Move a complete fragment's bad replicas to other bookies, none of `excluded`, and return the new metadata.
 
-        Raises `NotEnoughBookiesError`, and as `Mover.move`.
+        Raises `NotEnoughBookiesError`, and the errors of `Mover.move`.
         """
         return await self._move(mover, record, damage, await self.targets(record, damage, excluded))
 
     async def mend(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
-        """Rewrite the confirmed entries `first` to `last` on the bookie at an index. Changes no metadata.
+        """Copy the confirmed entries `first` to `last` again to the bookie at an ensemble index. Changes no metadata.
 
-        Raises `ReadError` if no other bookie has one of them, the `BKError` of a bookie that does not take it.
+        Raises `ReadError` if no other bookie has one of them, and the target's `BKError` if it rejects one.
         """
         bookie = fragment.ensemble[index]
         await self._copier(record).copy(fragment.part(first, last), {index: bookie}, [bookie])
@@ -381,7 +384,10 @@ class Repair:
         avoided: Sequence[BookieId] = (),
         only: Container[int] | None = None,
     ) -> None:
-        """Copy the entries of these ensemble indexes, or `only` some, to the chosen bookies. Raises as `mend`."""
+        """Copy a fragment's entries to the bookies chosen for some ensemble indexes. `only` restricts the entries.
+
+        Raises `ReadError` for an entry without a readable copy, and the `BKError` of a target.
+        """
         copier, key = self._copier(record), (fragment.ledger_id, fragment.first)
         failed_at = self._unreadable.pop(key, None) if only is None else None
         tried: set[tuple[int, BookieId]] = set()
@@ -405,13 +411,13 @@ class Repair:
                 fragment = fragment.with_bookies({indexes[0]: holder})
 
     async def _holders(self, record: LedgerMetadata) -> list[BookieId]:
-        """The running bookies that a marked ledger's mark or record names."""
+        """Return the running bookies in an under-replicated ledger's ensembles or mark, which may hold its entries."""
         mark = await self._driver.underreplication.info(record.ledger_id)
         named = () if mark is None else (*mark.replicas, *bookies_of(record))
         return sorted((await self.standing.available()).intersection(named))
 
     async def _holder_of(self, record: LedgerMetadata, entry_id: int) -> BookieId | None:
-        """Find a bookie outside the entry's write set that has it."""
+        """Return a running bookie outside an entry's write set that has the entry, or None."""
         replicas = Replicas(self._context, record, digest_of(record))
         for bookie in await self._holders(record):
             if bookie not in replicas.bookies(entry_id) and (await replicas.one(bookie, entry_id)).ok:

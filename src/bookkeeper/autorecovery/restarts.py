@@ -28,7 +28,7 @@ def grace_seconds(config: ServerConfiguration) -> int:
 
 
 class Restarts:
-    """The grace periods of stopped bookies. All calls raise `MetadataError`."""
+    """Tracks how long repair still waits for each cleanly stopped bookie. All calls raise `MetadataError`."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver) -> None:
         self._runtime = runtime
@@ -39,7 +39,8 @@ class Restarts:
         self._stops: dict[BookieId, tuple[int, float]] = {}  # the recorded time, and the end of the grace period
 
     async def remaining(self, missing: Collection[BookieId]) -> float:
-        """Return the seconds for which a ledger that lacks these bookies may still wait, or 0."""
+        """Return the seconds for which a ledger's repair should still wait for its `missing` bookies to restart, or
+        0."""
         if len(missing) != 1 or not self._seconds:
             return 0.0
         (bookie,), now = missing, self._runtime.now

@@ -1,4 +1,4 @@
-"""Closing a ledger that has permanently lost too many bookies for recovery. Only an operator asks for this.
+"""Closes a ledger that has permanently lost too many bookies for recovery, at an operator's request.
 
 Recovery cannot find a ledger's end once a whole ack quorum of a write set is gone, so the ledger could never be closed
 or re-replicated. Here every surviving bookie of the last ensemble is fenced, and the ledger is closed at the highest
@@ -26,7 +26,7 @@ from .fragments import fragments_of
 
 
 def beyond_recovery(record: LedgerMetadata, lost: Collection[BookieId]) -> bool:
-    """Whether the ledger is not closed, and these bookies include an ack quorum of its last ensemble."""
+    """Return whether a ledger is not closed and cannot be recovered, because an ack quorum of its bookies is lost."""
     last = fragments_of(record, -1)[-1]
     survivors = last.fewest_copies(set(last.ensemble).difference(lost))
     return not record.closed and record.write_quorum - survivors >= record.ack_quorum
@@ -35,7 +35,7 @@ def beyond_recovery(record: LedgerMetadata, lost: Collection[BookieId]) -> bool:
 async def close_unrecoverable(
     driver: MetadataDriver, context: ClientContext, ledger_id: int, lost: Collection[BookieId], *, dry_run: bool
 ) -> LedgerMetadata | None:
-    """Close the ledger at its last surviving entry; return the closed record, or None if normal recovery can do it.
+    """Close the ledger at its last surviving entry; return the new metadata, or None if normal recovery can close it.
 
     Raises `IllegalOpError` if a lost bookie is running, `BKError` if a survivor fails, `MetadataError`.
     """
@@ -61,7 +61,7 @@ async def close_unrecoverable(
 async def _end(
     context: ClientContext, replicas: Replicas, survivors: Collection[BookieId], *, fence: bool
 ) -> tuple[int, int]:
-    """The id of the last surviving entry, and the ledger's length with it."""
+    """Return the highest entry id that a surviving bookie holds, and the ledger's length up to that entry."""
     record = replicas.metadata
     flags, key = (int(Flags.DO_FENCING), master_key(record.password or b"")) if fence else (0, None)
     end = (-1, 0)

@@ -32,7 +32,7 @@ _WANTED = TOTAL_CAPACITY | FREE_SPACE | FULLEST_DISK
 
 
 class Limits(NamedTuple):
-    """Used fractions of a target's disk."""
+    """The fractions of a target's disk that may be used: for a repair, for a last copy, and by a copy in flight."""
 
     repair: float
     last_copy: float
@@ -53,7 +53,7 @@ class _Measurement(NamedTuple):
 
 
 class Space:
-    """Tracks how much more each bookie can take."""
+    """Tracks each bookie's free disk space, including reservations and copies that it has not flushed yet."""
 
     def __init__(self, config: ServerConfiguration, client: BookKeeper) -> None:
         self.limits = Limits.of(config)
@@ -67,7 +67,7 @@ class Space:
         self._unflushed: Counter[BookieId] = Counter()  # the sums of `_recent`
 
     async def lacking(self, bookies: Collection[BookieId], size: int, limit: float) -> list[BookieId]:
-        """The bookies that `size` more bytes would fill beyond `limit`."""
+        """Return the bookies whose disks `size` more bytes would fill beyond the fraction `limit`."""
         if not size:
             return []
         for bookie in bookies:
@@ -85,7 +85,8 @@ class Space:
             self._reserved.subtract(sizes)
 
     async def take(self, sizes: Mapping[BookieId, int]) -> None:
-        """Account for bytes that are about to be written. Raises `NotEnoughBookiesError`."""
+        """Count bytes that are about to be written to each bookie. Raises `NotEnoughBookiesError` if one lacks
+        space."""
         for bookie, size in sizes.items():
             await self._measure(bookie)
             if self._exceeds(bookie, size, self.limits.in_flight):

@@ -1,4 +1,4 @@
-"""A briefly cached view of the registered bookies."""
+"""Caches the lists of registered bookies for replication workers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..types import BookieId
 log = logging.getLogger(__name__)
 
 MOMENT_SECONDS = 1.0
-"""How long `Standing` keeps its view."""
+"""How long the lists are cached."""
 
 
 class Standing:
@@ -61,7 +61,7 @@ class Standing:
         return self._refilling[bookie]
 
     def invalidate(self) -> None:
-        """Ask the store at the next call."""
+        """Expire the cache, so that the next call reads the metadata store."""
         self._seen_at = float("-inf")
 
     async def _look(self) -> None:

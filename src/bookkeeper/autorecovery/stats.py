@@ -1,8 +1,8 @@
-"""What auditor and worker count, under BookKeeper's names (spec autorecovery-admin §10.3, §10.4).
+"""The metrics of the auditor and the replication worker, with Java's names (spec autorecovery-admin §10.3, §10.4).
 
-Plain numbers; an exporter reads them. Those of the auditor begin anew with each term. What Java's have and these have
-not: `BOOKIE_TO_LEDGERS_MAP_CREATION_TIME` and `URL_PUBLISH_TIME_FOR_LOST_BOOKIE`, as ledgers are marked on the way and
-no map is made, and `NUM_SKIPPING_CHECK_TASK_TIMES`, as checks are put off and not skipped.
+The auditor's restart with each term. Three of Java's are absent: `BOOKIE_TO_LEDGERS_MAP_CREATION_TIME` and
+`URL_PUBLISH_TIME_FOR_LOST_BOOKIE`, because ledgers are marked during the scan, and `NUM_SKIPPING_CHECK_TASK_TIMES`,
+because checks are delayed instead of skipped.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from ..histogram import Histogram
 
 
 class AuditorStats:
-    """Of one term as auditor. The gauges are in its last reports (`audits.ReplicasReport`,
-    `placement.PlacementReport`)."""
+    """The counters and timings of one term as auditor. Its gauges are in `ReplicasReport` and `PlacementReport`."""
 
     def __init__(self) -> None:
         self.NUM_UNDER_REPLICATED_LEDGERS = Histogram()
@@ -34,13 +33,13 @@ class AuditorStats:
         self.NUM_DELAYED_BOOKIE_AUDITS_CANCELLED = 0
 
     def audited(self, marked: int, size: int) -> None:
-        """An audit of the bookies marked so many ledgers, of so many bytes."""
+        """Record the number and total bytes of the ledgers that a bookie audit marked as under-replicated."""
         if marked:
             self.NUM_UNDER_REPLICATED_LEDGERS.record(marked)
             self.UNDER_REPLICATED_LEDGERS_TOTAL_SIZE.record(size)
 
     def checked(self, shapes: Mapping[tuple[int, int], int]) -> None:
-        """A check of all ledgers came to its end: how many ledgers had so many fragments, on so many bookies."""
+        """Record a completed check of all ledgers. `shapes` counts them by their numbers of fragments and bookies."""
         for (fragments, bookies), ledgers in shapes.items():
             self.NUM_LEDGERS_CHECKED += ledgers
             self.NUM_FRAGMENTS_PER_LEDGER.record(fragments, ledgers)
@@ -48,11 +47,11 @@ class AuditorStats:
 
 
 class WorkerStats:
-    """Of one process, its repairs by hand among them."""
+    """The re-replication counters and timings of one process, including its manual repairs."""
 
     def __init__(self) -> None:
         self.rereplicate = OpStats()
-        """Marked ledgers that were taken: whole afterwards, or not."""
+        """The duration of each attempt at a ledger, which succeeds if the ledger is then fully replicated."""
         self.NUM_FULL_OR_PARTIAL_LEDGERS_REPLICATED = 0
         self.NUM_NOT_ADHERING_PLACEMENT_LEDGERS_REPLICATED = 0
         self.NUM_DEFER_LEDGER_LOCK_RELEASE_OF_FAILED_LEDGER = 0
@@ -63,22 +62,22 @@ class WorkerStats:
         self.NUM_BYTES_READ = Histogram()
         self.NUM_BYTES_WRITTEN = Histogram()
         self.READ_DATA_LATENCY = OpStats()
-        """Of a stretch of entries; each of them counts."""
+        """The time to read a batch, counted once for each of its entries."""
         self.WRITE_DATA_LATENCY = OpStats()
-        """To the last acknowledgement of a stretch."""
+        """The time until a batch's last acknowledgement."""
         self.exceptions: Counter[str] = Counter()
         """By the name of the error that ended a repair. Java exports `exceptions_<its class>`."""
         self.fragments_failed = 0
         """Not a Java name."""
 
     def read(self, sizes: Collection[int], seconds: float) -> None:
-        """Entries of these sizes were read together in that time."""
+        """Record a batch of entries that was read: their sizes, and the seconds that it took."""
         self.NUM_ENTRIES_READ += len(sizes)
         self.READ_DATA_LATENCY.ok(seconds, len(sizes))
         self.NUM_BYTES_READ.record_all(sizes)
 
     def written(self, sizes: Collection[int], seconds: float) -> None:
-        """Copies of these sizes were acknowledged together after that time."""
+        """Record a batch of replicas that was written: their sizes, and the seconds until the last acknowledgement."""
         self.NUM_ENTRIES_WRITTEN += len(sizes)
         self.WRITE_DATA_LATENCY.ok(seconds, len(sizes))
         self.NUM_BYTES_WRITTEN.record_all(sizes)

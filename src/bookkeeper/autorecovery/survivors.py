@@ -31,7 +31,7 @@ class Survivors:
         """The bookies that have the only copy of an entry, although they are not in its write set."""
 
     async def ask(self, bookies: Collection[BookieId]) -> None:
-        """Fetch the bookies' lists of entries. Call this first."""
+        """Fetch each bookie's list of the ledger's entries. Call this before the other methods."""
         await asyncio.gather(*map(self._ask, sorted(bookies)))
 
     async def _ask(self, bookie: BookieId) -> None:
@@ -53,7 +53,7 @@ class Survivors:
 
     @property
     def unlisted(self) -> set[BookieId]:
-        """The bookies that may have entries, but report neither which nor the last one."""
+        """The bookies that may hold entries of the ledger, but returned neither a list of them nor their last one."""
         return self._lists.keys() - self._last.keys()
 
     @property
@@ -61,7 +61,8 @@ class Survivors:
         return max(self._last.values(), default=-1)
 
     async def lost(self, last: int, *, verify: bool) -> Sequence[int]:
-        """Return the ids up to `last` without a copy. With `verify`, a copy counts only if it is read intact."""
+        """Return the entry ids up to `last` that no bookie has. With `verify`, a copy counts only if it is read
+        intact."""
         lost = array("q")
         for start in range(0, last + 1, WINDOW):
             left = {each: self._replicas.bookies(each) for each in range(start, min(start + WINDOW, last + 1))}

@@ -1,27 +1,25 @@
-"""The replication worker: re-replicates the ledgers marked as under-replicated (spec autorecovery-admin §4).
-
-Theory of operation
+"""The replication worker, which re-replicates the ledgers marked as under-replicated (spec autorecovery-admin §4).
 
 A worker locks a marked ledger, finds its under-replicated fragments, repairs them (`repair`), checks again, and removes
 the mark if nothing is missing. The store removes it only if nobody has marked the ledger again since it was locked.
 
-- *Several at once.* A small ledger costs mostly round trips to the metadata store, one after the other; so
-  `rwLedgersAtOnce` ledgers are repaired concurrently. They are taken one after the other, and share the throttles.
-- *Placement.* With `repairedPlacementPolicyNotAdheringBookieEnabled`, a closed ledger that lies where the placement
-  policy does not want it is moved as well, once nothing else is missing of it or as far as that can be copied.
+- *Concurrency.* A small ledger costs mostly round trips to the metadata store, so `rwLedgersAtOnce` ledgers are
+  repaired concurrently. They are locked one at a time, and share the throttles.
+- *Placement.* With `repairedPlacementPolicyNotAdheringBookieEnabled`, a closed ledger that violates the placement
+  policy is moved too, after its missing entries have been copied as far as possible.
 - *Open ledgers.* Gaps are filled in place, but a fragment that is being written is not moved: its writer replaces a
   lost bookie with the next entry. The lock is kept for `openLedgerRereplicationGracePeriod`. If the same bookie is bad
   before and after that, and a spare exists both times, the ledger is recovered, which fences the writer. Without a
   spare, fencing would gain no copy. The mark stays, and whoever takes it next finds a closed ledger. No ledger is
   recovered between a metadata restore and `resume-gc`, because its ensemble may be outdated.
-- *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to a minute
-  or `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next
-  ledger at once. It pauses only when the metadata store or the worker itself fails.
+- *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to a minute or
+  `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
+  at once. It pauses only when the metadata store or the worker itself fails.
 - *Restarts.* A ledger that lacks only a cleanly stopped bookie waits for it, for a limited time (`restarts`).
 - *Moves* add their bookies to the mark, so the second examination confirms them (`mover`).
-- *A lost lock* ends the work on its ledger at once: another worker may have it.
+- *A lost lock* ends the work on its ledger at once, because another worker may have it.
 
-Locks that are kept hold up no other ledger; no ledger is taken while there are `MOST_KEPT` of them.
+Deferred ledgers delay no others until there are `MAX_DEFERRED` of them.
 """
 
 from __future__ import annotations
@@ -65,10 +63,10 @@ log = logging.getLogger(__name__)
 PAUSE_LOG_SECONDS = 30.0
 
 MOST_KEPT = 2000
-"""Locks of ledgers that wait, and failures that are remembered."""
+"""The most locks held for deferred ledgers, and the most ledgers whose failures are remembered."""
 
 FIRST_WAIT_SHARE = 32
-"""The lock of a ledger that failed once is kept for one part in so many of the longest wait."""
+"""After a ledger's first failure, its lock is kept for the longest wait divided by this."""
 
 DEFAULT_LONGEST_WAIT_SECONDS = 55.0
 """Applies unless `lockReleaseOfFailedLedgerGracePeriod` is set. Most causes of a failure end without an event."""
@@ -77,14 +75,14 @@ QUIET_SECONDS = 10.0
 """Longer than the interval at which a writer that skips a bookie renews its ledger's mark."""
 
 DEFERRED_AT_ONCE = 16
-"""The grace periods of all open ledgers of a lost bookie end at about the same time."""
+"""Bounds concurrent deferred work, because the grace periods of a lost bookie's open ledgers all end together."""
 
 SHORTEST_WAIT_SECONDS = 0.1
 """A grace period of 0 must not turn retries into a busy loop."""
 
 
 class ReplicationWorker:
-    """Repairs ledgers, a few at a time."""
+    """Locks under-replicated ledgers and repairs them, `rwLedgersAtOnce` at a time."""
 
     def __init__(
         self,
@@ -119,7 +117,7 @@ class ReplicationWorker:
         return len(self._kept)
 
     async def run(self) -> None:
-        """Repair marked ledgers until cancelled."""
+        """Repair under-replicated ledgers until cancelled."""
         try:
             self._tasks.spawn(self._watch_arrivals(), name="bookies")
             at_once = range(self._config.rwLedgersAtOnce)
@@ -161,7 +159,7 @@ class ReplicationWorker:
             await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
 
     async def _take(self) -> LedgerLock:
-        """Wait for a marked ledger, and lock it. Raises `MetadataError`."""
+        """Wait for an under-replicated ledger, and lock it. Raises `MetadataError`."""
         async with self._taking:
             while len(self._kept) >= MOST_KEPT:
                 self._fewer_kept.clear()
@@ -171,7 +169,7 @@ class ReplicationWorker:
             return lock
 
     async def next(self) -> bool:
-        """Wait for a marked ledger, repair it, and return whether it is now fully replicated.
+        """Wait for an under-replicated ledger, repair it, and return whether it is now fully replicated.
 
         Raises `MetadataError`, `BKError`, `LockLostError`.
         """
@@ -237,7 +235,7 @@ class ReplicationWorker:
         return True
 
     async def _examine(self, ledger_id: int) -> tuple[LedgerMetadata, int, list[Damage]]:
-        """Fill the ledger's gaps; return its record, its last add confirmed and the remaining damage."""
+        """Copy a ledger's missing entries in place. Returns its metadata, last add confirmed and remaining damage."""
         metadata, last_confirmed = await self._repair.read(ledger_id)
         percentage = self._config.auditorLedgerVerificationPercentage
         return metadata, last_confirmed, await self._repair.fill_gaps(metadata, last_confirmed, percentage)
@@ -245,7 +243,8 @@ class ReplicationWorker:
     async def _needing_recovery(
         self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage]
     ) -> set[BookieId]:
-        """The bad bookies that justify closing the ledger, unless its writer replaces them first."""
+        """Return the bad bookies that justify fencing and closing an open ledger, unless its writer replaces them
+        first."""
         if record.state is LedgerState.IN_RECOVERY:  # no writer is left to protect, and the recovery may be abandoned
             return set(record.last_ensemble[1])
         writable = await self._repair.standing.writable()
@@ -253,7 +252,7 @@ class ReplicationWorker:
         at_risk += [Damage(fragment, fragment.gone(writable)) for fragment in open_end(record, last_confirmed)]
         return {bookie for damage in at_risk for bookie in await self._repair.replaceable(record, damage)}
 
-    # --- locks that are kept ---
+    # --- deferred ledgers ---
 
     def _wait_after_failure(self, ledger_id: int) -> float:
         """Return the seconds for which to keep a ledger's lock after a failed repair."""
@@ -267,7 +266,8 @@ class ReplicationWorker:
         return seconds if is_set else min(seconds, DEFAULT_LONGEST_WAIT_SECONDS)
 
     def _keep(self, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool | None]]) -> None:
-        """Keep a lock while `work` runs in the background, then release it. A true result also removes the mark."""
+        """Keep a ledger's lock while `work` runs in the background, then release it. If `work` returns True, also clear
+        the under-replication mark."""
         self._kept[lock.ledger_id] = lock
         self._tasks.spawn(self._hold(lock, work), name=f"kept lock of ledger {lock.ledger_id}")
 
@@ -295,7 +295,10 @@ class ReplicationWorker:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _stays_whole(self, ledger_id: int, seconds: float) -> bool:
-        """Examine a ledger again, once its writer has had time to mark it, or a Java target to discard its copy."""
+        """Wait `seconds`, and return whether the ledger is still fully replicated.
+
+        The wait gives its writer time to mark it again, or a Java target time to discard its copy.
+        """
         await asyncio.sleep(seconds)
         async with self._deferred_slots:
             metadata, _, damages = await self._examine(ledger_id)

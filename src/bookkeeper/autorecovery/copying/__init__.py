@@ -1,1 +1,1 @@
-"""Copying entries from bookies that have them to those that need them."""
+"""Copies entries from the bookies that have them to those that need them."""

@@ -1,15 +1,10 @@
-"""Copying entries of a ledger from bookies that have them to bookies that need them (spec autorecovery-admin §5.3).
+"""Copies a ledger's entries from the bookies that have them to those that need them (spec autorecovery-admin §5.3).
 
-Theory of operation
-
-- Entries go in *stretches* of at most one piece (`pace`). A batch read is limited by the bookie. For single reads the
-  count is estimated from the sizes seen so far, beginning with `rereplicationEntryBatchSize`.
-- What is written is what was read: the stored bytes, with their digest, once that has been verified. The recovery flag
-  lets it pass fences. Java re-encodes entries; readers cannot tell.
-- While one stretch is written the next is read: no more than two are held.
-- How many bytes are read in a second: see `pace`.
-- An entry is copied when all that need it have acknowledged it. The first failure ends the copy. What was written stays
-  and harms nobody: no record names it.
+- Entries are copied in batches of about `Pace.piece` bytes. The bookie limits a batch read. For single reads the count
+  is estimated from the sizes seen so far, beginning with `rereplicationEntryBatchSize`.
+- The stored bytes are verified and written unchanged, as recovery adds, which pass fences.
+- The next batch is read while one is written, so at most two are in memory.
+- The first failure ends the copy. Entries already written are harmless, because no metadata refers to them.
 """
 
 from __future__ import annotations
@@ -34,10 +29,10 @@ from .pace import Pace
 from .sources import Sources
 
 MOST_ENTRIES = 256
-"""Of a stretch of single reads, however small they are: what follows may be larger."""
+"""The most entries in a batch of single reads. Later entries may be larger than the estimate."""
 
 BATCH_ENTRIES = 1024
-"""Of a batch read. Bounds the time for which a stretch occupies the event loops of the worker and the target."""
+"""The most entries in a batch read, which bounds how long it occupies the event loops of worker and target."""
 
 
 @dataclass(slots=True)
@@ -59,13 +54,13 @@ class Stretch:
 
     needed: Mapping[BookieId, Sequence[int]]
     entries: Mapping[int, bytes]
-    """As they are stored."""
+    """The stored bytes of each entry, by id."""
     read_seconds: float
-    """How long it took to read them."""
+    """The time that reading them took."""
 
 
 class Copier:
-    """Copies entries of one ledger."""
+    """Copies entries of one ledger from its surviving replicas to target bookies."""
 
     def __init__(
         self,
@@ -77,7 +72,7 @@ class Copier:
         stats: WorkerStats,
         space: Space | None = None,
     ) -> None:
-        """`first_stretch` is the number of entries in the first batch, before their sizes are known."""
+        """Create a copier. `first_batch` is the number of entries to read before their sizes are known."""
         self._context = context
         self._replicas = replicas
         self._master_key = master_key
@@ -94,10 +89,10 @@ class Copier:
         avoided: Sequence[BookieId] = (),
         only: Container[int] | None = None,
     ) -> None:
-        """Copy what these indexes of a fragment must hold to the bookies chosen for them, or `only` part of it.
+        """Copy the entries that some ensemble indexes must store to the bookies `chosen` for them.
 
-        `avoided` are asked last. Raises `ReadError` for an entry that no bookie gives, and the `BKError` of a bookie
-        that does not take its copy or has no room for it.
+        `only` restricts the entries, and `avoided` bookies are read last. Raises `ReadError` for an entry without a
+        readable copy, and the `BKError` of a target that rejects a write or has no room.
         """
         targets = _Targets(self._context, fragment.ledger_id, self._master_key)
         tasks = TaskScope(self._context.runtime, "copier", lambda *_: None)  # the caller reports the failure
@@ -124,7 +119,7 @@ class Copier:
         avoided: Sequence[BookieId],
         only: Container[int] | None,
     ) -> AsyncIterator[Stretch]:
-        """Read the fragment in batches."""
+        """Read the entries of a fragment that the target bookies need, in throttled batches."""
         sources = Sources(self._context, self._replicas, fragment, avoided)
         at = fragment.first
         while at <= fragment.last:
@@ -173,7 +168,7 @@ class Copier:
 
 
 class _Targets:
-    """The bookies that are written to. An `AddSink`."""
+    """Writes batches of entries to the target bookies, and receives their responses as an `AddSink`."""
 
     def __init__(self, context: ClientContext, ledger_id: int, master_key: bytes) -> None:
         self._context = context

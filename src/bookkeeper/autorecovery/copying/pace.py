@@ -1,8 +1,8 @@
-"""Throttling of re-replication, for all ledgers of a process together.
+"""Throttles re-replication, for all ledgers of a process together.
 
-By default nothing is throttled. Copies go in bounded *pieces* and wait for their acknowledgements, so repair slows down
-by itself when clients keep the bookies busy. `replicationRateByBytes` limits the bytes per second. Without it, a
-`replicationTimeShare` below 1 uses small pieces and pauses after each, in proportion to the time that it took.
+By default nothing is throttled. Copies go in bounded batches, or *pieces*, and wait for their acknowledgements, so
+repair slows down by itself when clients keep the bookies busy. `replicationRateByBytes` limits the bytes per second.
+Without it, a `replicationTimeShare` below 1 uses small pieces and pauses after each, in proportion to its duration.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ from ...runtime.waiting.rate_limit import RateLimit
 SMALL_PIECE = 1 << 16
 LARGE_PIECE = 1 << 20
 PIECES_A_SECOND = 16
-"""At least, where there is a bound in bytes: one piece is no burst."""
+"""With a byte rate, pieces are small enough for this many per second, so that none is a burst."""
 
 FIRST_GUESS = 0.01
-"""Seconds that a piece takes."""
+"""The initial estimate of a piece's duration, in seconds."""
 NEWEST = 0.1
-"""What the last piece counts in the average."""
+"""The weight of the latest piece in the moving average of durations."""
 LONGEST = 0.5
-"""Seconds that a piece counts for, at most: what took longer has waited for a bookie that is gone, or this process
-stood still. Repair must not rest for minutes because of that."""
+"""The cap on a piece's duration, in seconds. A longer one waited for a dead bookie or a paused process, which must not
+stall repair for minutes."""
 
 
 class Pace:
-    """Of all copies that a process makes."""
+    """Limits the byte rate of a process's copies, or the share of time that they take."""
 
     def __init__(self, runtime: Runtime, bytes_per_second: int, time_share: float = 1.0) -> None:
-        """`bytes_per_second`: the bound; where it is not positive, `time_share` is: of the time, 1.0 for all of it."""
+        """Create a throttle. `time_share` (1.0 for no limit) applies only if `bytes_per_second` is not positive."""
         self._bytes = RateLimit(runtime, 0)
         self._pieces = RateLimit(runtime, 0)
         self.set_limits(bytes_per_second, time_share)
 
     def set_limits(self, bytes_per_second: int, time_share: float) -> None:
-        """Replace the limits, also during a copy."""
+        """Change the byte rate and the time share. Running copies follow the new limits."""
         self._bytes.rate, self._pieces.rate = bytes_per_second, 0
         self._share = time_share if bytes_per_second <= 0 else 1.0
         self._average = FIRST_GUESS
@@ -42,7 +42,7 @@ class Pace:
 
     @property
     def piece(self) -> int:
-        """Bytes that are to be copied together, about."""
+        """The approximate number of bytes to copy in one batch."""
         if self._share < 1:
             return SMALL_PIECE
         if self._bytes.rate <= 0:
@@ -50,12 +50,12 @@ class Pace:
         return int(min(LARGE_PIECE, max(SMALL_PIECE, self._bytes.rate / PIECES_A_SECOND)))
 
     async def spend(self, size: int) -> None:
-        """Return when a piece of so many bytes may be copied."""
+        """Wait until the limits allow copying a batch of `size` bytes."""
         await self._bytes.take(size)
         await self._pieces.take(1)
 
     def took(self, seconds: float) -> None:
-        """A piece was read and written in so much time."""
+        """Record how long a batch took to read and write, and adjust the pauses to keep the time share."""
         if self._share < 1:
             self._average += NEWEST * (min(seconds, LONGEST) - self._average)
             self._pieces.rate = self._share / max(self._average, 1e-6)

@@ -1,6 +1,6 @@
-"""Reading verified entries, as they are stored, from the bookies of one fragment.
+"""Reads and verifies the stored entries of one fragment from its bookies.
 
-Whatever batch reads fail to return is read with pipelined single reads, from each replica in turn.
+Entries that batch reads fail to return are read with pipelined single reads, from one replica after another.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from ..fragments import Fragment
 
 
 class Sources:
-    """The bookies of a fragment, for the duration of one copy."""
+    """Reads a fragment's entries from its replicas during one copy, and remembers which bookies do not respond."""
 
     def __init__(
         self, context: ClientContext, replicas: Replicas, fragment: Fragment, avoided: Collection[BookieId]
     ) -> None:
-        """`avoided` are asked last, as is any bookie once it has failed to respond."""
+        """Prepare to read a fragment. `avoided` bookies are tried last, as is any that fails to respond."""
         self._context = context
         self._replicas = replicas
         self._fragment = fragment
@@ -40,8 +40,10 @@ class Sources:
         return sorted(write_set, key=self.avoided.__contains__)
 
     async def read_batch(self, first: int, count: int, max_bytes: int, indexes: Collection[int]) -> dict[int, bytes]:
-        """Read the leading entries among the `count` ids from `first` on that these ensemble indexes must store.
-        Returns none if batch reads fail."""
+        """Batch-read up to `count` entries from `first` on, covering those that these ensemble indexes must store.
+
+        Returns the entries by id, or an empty dict if batch reads fail.
+        """
         if not self._replicas.in_batches:
             return {}
         context, ledger_id = self._context, self._fragment.ledger_id
@@ -82,7 +84,7 @@ class Sources:
             self.avoided.add(bookie)
 
     def _verified(self, entry_ids: Sequence[int], entries: list[bytes]) -> dict[int, bytes]:
-        """Return the entries by id, or none if any is damaged."""
+        """Verify the entries' digests, and return the entries by id. The result is empty if any is damaged."""
         if entries and self._digest.verify_row(self._fragment.ledger_id, entry_ids, entries) is not None:
             return dict(zip(entry_ids, entries, strict=True))
         return {}
