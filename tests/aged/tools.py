@@ -151,7 +151,7 @@ NOT_RUN = {
     "shell check-db-ledgers-index, shell rebuild-db-ledger-locations-index, shell rebuild-db-ledgers-index, "
     "shell regenerate-interleaved-storage-index-file, disks add, disks remove, disks restore, disks repair-cookie",
     "it needs a store without a cluster, or stopped bookies, and writes or removes every record": "metadata restore, "
-    "shell initnewcluster, shell metaformat, shell nukeexistingcluster",
+    "metadata init, shell initnewcluster, shell metaformat, shell nukeexistingcluster",
     "it reads all of a backup file, and no cluster": "metadata verify",
     "it needs a stopped bookie, and must look for it in every ledger": "shell decommissionbookie, "
     "bookies decommission, shell updateledgers, shell updateBookieInLedger",
