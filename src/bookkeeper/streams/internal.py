@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .outline import Outline, outline
     from .namespace import Columns
     from .context import NamespaceContext
+    from .management import StreamManager
     from .dlsn import DLSN, LOWER_BOUND, position_text
     from .errors import SegmentFormatError
     from .ledgers import replication_for
@@ -51,10 +52,10 @@ if TYPE_CHECKING:
     from .reading.queries import last_record
     from .reading.ranges import Layout, SegmentRange, Snapshot
     from .reading.reader import check_count
-    from .reading.records import DecodedRecord, RecordBatch
+    from .reading.records import RecordBatch
     from .reading.search import decode_stored
     from .reading.seek import RangePlanner, find_offset_at_latest_time, find_offset_at_time, find_time, position_of
-    from .reading.segment_list import after, has_gap, retained, with_offsets
+    from .reading.segment_list import has_gap, retained, with_offsets
     from .reading.starts import CLOCK_TXIDS, StartAt, checked_start, shown_time
     from .start_text import FORMS, Last, parse_start, resolved, start_before, parse_reset_target
     from .tags import check_position
@@ -100,6 +101,7 @@ if TYPE_CHECKING:
     from .rows.evolution import changes, check_storable, merge
     from .rows.types import DataType, array_of, leaves, map_of, struct_of
     from .rows.values import to_json
+    from .record_lines import json_line, keyed_line, parse_keyed_line, value_line
 
     # Text files
     from .formats.text import (
@@ -258,6 +260,7 @@ _EXPORTS = {
     "outline": "Outline outline",
     "namespace": "Columns",
     "context": "NamespaceContext",
+    "management": "StreamManager",
     "dlsn": "DLSN LOWER_BOUND position_text",
     "errors": "SegmentFormatError",
     "ledgers": "replication_for",
@@ -276,10 +279,10 @@ _EXPORTS = {
     "reading.queries": "last_record",
     "reading.ranges": "Layout SegmentRange Snapshot",
     "reading.reader": "check_count",
-    "reading.records": "DecodedRecord RecordBatch",
+    "reading.records": "RecordBatch",
     "reading.search": "decode_stored",
     "reading.seek": "RangePlanner find_offset_at_latest_time find_offset_at_time find_time position_of",
-    "reading.segment_list": "after has_gap retained with_offsets",
+    "reading.segment_list": "has_gap retained with_offsets",
     "reading.starts": "CLOCK_TXIDS StartAt checked_start shown_time",
     "start_text": "FORMS Last parse_start resolved start_before parse_reset_target",
     "tags": "check_position",
@@ -310,6 +313,7 @@ _EXPORTS = {
     "rows.evolution": "changes check_storable merge",
     "rows.types": "DataType array_of leaves map_of struct_of",
     "rows.values": "to_json",
+    "record_lines": "json_line keyed_line parse_keyed_line value_line",
     "formats.text": (
         "MAX_ROW_BYTES NOT_UTF8 InputError blocks compression_of count_lines decoded is_encoding is_utf8 lines "
         "long_row peek take utf8_offset wide_encoding_of"

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -18,7 +19,17 @@ import typer
 from ... import Namespace, StreamWriter
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
-from ...streams.internal import DLSN, LARGEST_PAYLOAD, Headers, encode_keyed, is_encoding, position_text, refuse_topic
+from ...streams.internal import (
+    DLSN,
+    LARGEST_PAYLOAD,
+    Headers,
+    InputError,
+    encode_keyed,
+    is_encoding,
+    parse_keyed_line,
+    position_text,
+    refuse_topic,
+)
 from ..append import BadInput, Input, LineSource, TextInput, line_sources
 from ..options import JsonOption, duration_option, grouped, pairs
 from ..output import EXIT_USAGE, activity, counted, fail, print_error, print_json, print_notice, text_of
@@ -61,19 +72,9 @@ class KeyOptions:
         if not all(name.isprintable() for name, _ in headers):
             fail("a header's name must be printable UTF-8 text", EXIT_USAGE)
         key = None if self.key is None else os.fsencode(self.key)
-
-        def encode(line: bytes) -> bytes:
-            if not self.keys:
-                return encode_keyed(line, key, headers)
-            own, tab, value = line.partition(b"\t")
-            if not tab and not (self.tombstones and own):
-                raise BadInput(
-                    "there is no tab between key and value; start the line with a tab for no key, "
-                    "or pass --tombstones to delete the key"
-                )
-            return encode_keyed(value if tab else None, own or None, headers)
-
-        return encode if self.keys or headers or key is not None else None
+        if self.keys:
+            return partial(parse_keyed_line, headers=headers, tombstones=self.tombstones)
+        return partial(encode_keyed, key=key, headers=headers) if headers or key is not None else None
 
 
 @grouped
@@ -151,20 +152,20 @@ async def _append_all(
                     done.last = (await writer.append_batch(records)).last
                     done.records += len(records)
                 if error is not None:
-                    raise BadInput(f"{source}, line {done.records - before + 1}: {error}")
+                    raise BadInput(f"{source}, line {done.records - before + 1}: {error.cause}")
                 show(f"appending {source}: {counted(done.records, 'record')} stored")
             if stop.requested.is_set():
                 return  # leave the worker open: its read may block forever, and does not delay the exit
     await worker.close()
 
 
-def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput | None]:
+def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], InputError | None]:
     """Encode input lines as records up to the first invalid line. Return the records, and its error or None."""
     records: list[bytes] = []
     try:
         for line in lines:
             records.append(encode(line))  # noqa: PERF401  (the records before an error are kept)
-    except BadInput as error:
+    except InputError as error:
         return records, error
     return records, None
 

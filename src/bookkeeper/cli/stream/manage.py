@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from typing import Annotated
 
 import typer
 
-from ... import Compacted, Namespace, Retained, StreamInfo, StreamSchema
-from ...errors import IncorrectParameterError
+from ... import Namespace, Retained, StreamInfo, StreamSchema
 from ...runtime import Runtime
-from ...streams.internal import (
-    DLSN,
-    NEWEST,
-    SegmentMetadata,
-    Stream,
-    after,
-    position_text,
-    refuse_partition,
-    refuse_topic,
-)
+from ...streams.internal import SegmentMetadata, StreamManager, position_text, refuse_partition, refuse_topic
 from ..options import JsonOption, grouped
-from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table
+from ..output import counted, date_text, print_json, print_line, print_notice, print_table
 from .common import (
     ForceOption,
     NamespaceOptions,
@@ -81,13 +70,7 @@ def list_(
     as_json: JsonOption = False,
 ) -> None:
     """List the names of streams."""
-
-    async def work(namespace: Namespace, _: Runtime) -> tuple[list[str], list[str]]:
-        names = [name async for name in namespace.list(prefix, recursive=recursive)]
-        complete = recursive or namespace.context.federation is not None
-        return names, [] if complete else await namespace.context.logs.parents(prefix, names)
-
-    names, parents = at.run(work)
+    names, parents = at.run(lambda namespace, _: StreamManager(namespace, prefix).list(recursive=recursive))
     if as_json:
         print_json(names)
         return
@@ -176,12 +159,7 @@ def truncate(
     A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation.
     """
     before, stream = parse_position(position), at.describe(name)
-
-    async def find(namespace: Namespace, _: Runtime) -> tuple[int, DLSN]:
-        found = await Stream.load(namespace.context, name)
-        return found.records.life, after(await found.segments.listed(NEWEST))
-
-    life, end = at.run(find)
+    life, end = at.run(lambda namespace, _: StreamManager(namespace, name).identity_and_end())
     if before > end:
         print_notice(
             f"warning: {position_text(before)} is beyond the end of the stream ({position_text(end)}): "
@@ -190,18 +168,14 @@ def truncate(
         if sys.stdin is not None and sys.stdin.isatty():
             confirm(f"Truncate all of {stream}?", force)
 
-    async def work(namespace: Namespace, _: Runtime) -> Retained:
-        return await (await Stream.load(namespace.context, name, life)).truncate(before, delete=delete_now)
-
-    _print_retained(name, at.target(), at.run(work, doing=f"truncating {name}"), as_json)
+    done = at.run(lambda ns, _: StreamManager(ns, name).truncate(life, before, delete_now), doing=f"truncating {name}")
+    _print_retained(name, at.target(), done, as_json)
 
 
 @grouped
 def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Apply a stream's retention policy once. Without a policy, nothing is deleted."""
-    _print_retained(
-        name, at.target(), at.run(lambda namespace, _: namespace.purge(name), doing=f"purging {name}"), as_json
-    )
+    _print_retained(name, at.target(), at.run(lambda ns, _: ns.purge(name), doing=f"purging {name}"), as_json)
 
 
 @grouped
@@ -211,15 +185,7 @@ def compact(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False)
     The open segment, records within the minimum lag and those that a subscriber has not read are left as they are.
     """
     target = at.describe(name)
-
-    async def work(namespace: Namespace, _: Runtime) -> Compacted:
-        stream = await Stream.load(namespace.context, name)
-        if (await stream.settings.own_policy()).compaction is None:
-            command = f"bookkeeper stream policy {shlex.quote(name)} --compact"
-            raise IncorrectParameterError(f"stream {name} has no compaction policy; set one with `{command}`")
-        return await stream.apply_compaction(force=True)
-
-    done = at.run(work, doing=f"compacting {name}")
+    done = at.run(lambda namespace, _: StreamManager(namespace, name).compact(), doing=f"compacting {name}")
     if as_json:
         print_json({"stream": name, **compaction_json(done)})
     else:
@@ -291,23 +257,16 @@ def rename(name: StreamName, new: Annotated[str, typer.Argument(help="New name."
 def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stream that has no writer, and its ledgers."""
     stream = at.describe(name)
-    life = None if force else at.run(lambda namespace, _: _identity(namespace, name))
+    life = None if force else at.run(lambda namespace, _: StreamManager(namespace, name).identity())
     confirm(f"Delete {stream} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await refuse_partition(namespace, name)
         await announce_wait(namespace, name)
-        namespace.context.check_writable()
-        found = await Stream.load(namespace.context, name, life)
-        await found.delete(await found.lock(30.0))
+        await StreamManager(namespace, name).delete(life)
 
     at.run(work, doing=f"deleting {name}")
     print_notice(f"{name} is deleted from {at.target()}")
-
-
-async def _identity(namespace: Namespace, name: str) -> int:
-    """Return a number that changes if the stream is recreated, to detect that during a confirmation prompt."""
-    return (await Stream.load(namespace.context, name)).records.life
 
 
 @grouped
@@ -319,30 +278,12 @@ def subscribers(
     as_json: JsonOption = False,
 ) -> None:
     """List a stream's subscribers and their positions. Retention keeps their unread records."""
-    lags: dict[str, int] = {}
-
-    async def work(namespace: Namespace, _: Runtime) -> dict[str, DLSN | None]:
-        await Stream.load(namespace.context, name)
-        subscriptions = namespace.subscriptions(name)
-        known = await subscriptions.list()
-        if delete is not None:
-            if delete not in known:
-                fail(f"stream {name} has no subscriber {delete}")
-            await subscriptions.delete(delete)
-            del known[delete]
-        if lag:
-            lags.update({who: await namespace.lag(name, who) for who in known})
-        return known
-
-    known = {who: None if where is None else position_text(where) for who, where in at.run(work).items()}
+    positions, lags = at.run(lambda namespace, _: StreamManager(namespace, name).subscribers(delete=delete, lag=lag))
+    known = {who: None if where is None else position_text(where) for who, where in positions.items()}
     if as_json:
         print_json({who: {"position": known[who], "lag": lags[who]} for who in known} if lag else known)
-    elif lags:
-        print_table(
-            None, ("subscriber", "position", "lag"), [(who, known[who] or "the beginning", lags[who]) for who in known]
-        )
     elif known:
-        rows = [(who, where or "the beginning") for who, where in known.items()]
-        print_table(None, ("subscriber", "position"), rows)
+        rows = [(who, where or "the beginning", *([lags[who]] if lag else ())) for who, where in known.items()]
+        print_table(None, ("subscriber", "position", "lag")[: len(rows[0])], rows)
     else:
         print_notice(f"stream {name} has no subscribers")

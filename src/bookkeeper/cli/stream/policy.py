@@ -10,14 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from ... import (
-    Codec,
-    Compression,
-    Namespace,
-    RetentionMode,
-    StreamPolicy,
-    Visibility,
-)
+from ... import Codec, Compression, Namespace, RetentionMode, StreamPolicy, Visibility
 from ...runtime import Runtime
 from ...streams.internal import change_policy, policy_in_force, shown_policy
 from ...units import parse_duration, parse_size

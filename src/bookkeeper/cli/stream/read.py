@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import os
 import stat
 import sys
@@ -11,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Annotated
 
 import typer
@@ -19,7 +18,7 @@ from ... import EndOfStreamError, Namespace, Record, StreamReader
 from ...client.opening import Opening
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import FORMS, DecodedRecord, Last, StartAt, parse_start, position_text, resolved, to_json
+from ...streams.internal import FORMS, Last, StartAt, json_line, keyed_line, parse_start, resolved, value_line
 from ..options import grouped
 from ..output import EXIT_USAGE, activity, counted, fail, print_notice
 from ..session import stoppable
@@ -84,7 +83,7 @@ def _format(raw: bool, as_json: bool, keys: bool, tombstones: bool) -> Callable[
         fail("--tombstones needs --keys", EXIT_USAGE)
     if raw + as_json + keys > 1:
         fail("--keys, --raw and --json exclude each other", EXIT_USAGE)
-    return _json_line if as_json else _payload if raw else _keyed_format(tombstones) if keys else _line
+    return json_line if as_json else attrgetter("payload") if raw else _keyed_format(tombstones) if keys else value_line
 
 
 def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool) -> None:
@@ -146,52 +145,15 @@ def _output_mode() -> int:
         return 0
 
 
-def _payload(record: Record) -> bytes:
-    return record.payload
-
-
-def _line(record: Record) -> bytes:
-    if record.schema is not None:
-        return json.dumps(to_json(record.row), ensure_ascii=False).encode() + b"\n"
-    return (record.value or b"") + b"\n"
-
-
 def _keyed_format(tombstones: bool) -> Callable[[Record], bytes]:
     """Return a function that formats a record as a line of tab-separated key and value, for `--keys`."""
     warned = False
 
     def render(record: Record) -> bytes:
         nonlocal warned
-        if record.key and record.value is None:
-            if tombstones:
-                return record.key + b"\n"
-            if not warned:
-                warned = True
-                print_notice("warning: deleted keys look like empty values; pass --tombstones to tell them apart")
-        return (record.key or b"") + b"\t" + _line(record)
+        if record.key and record.value is None and not (tombstones or warned):
+            warned = True
+            print_notice("warning: deleted keys look like empty values; pass --tombstones to tell them apart")
+        return keyed_line(record, tombstones=tombstones)
 
     return render
-
-
-def _json_line(record: Record) -> bytes:
-    row: dict[str, object] = {
-        "position": position_text(record.position),
-        "txid": record.txid,
-        "sequence": record.sequence_id,
-    }
-    typed = record.schema is not None
-    row |= {"row": to_json(record.row)} if typed else _field("data", record.payload)
-    if isinstance(record, DecodedRecord):
-        row |= _field("key", record.key) | ({} if typed else _field("value", record.value))
-        row["headers"] = [{"name": name} | _field("value", value) for name, value in record.headers]
-        row["timestamp"] = record.timestamp
-    return json.dumps(row, ensure_ascii=False).encode() + b"\n"
-
-
-def _field(name: str, data: bytes | None) -> dict[str, object]:
-    if data is None:
-        return {name: None}
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode()}

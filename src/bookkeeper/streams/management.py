@@ -1,0 +1,69 @@
+"""The steps of the `bookkeeper stream` commands that `Namespace` does not offer to applications.
+
+A command that asks for confirmation reads the stream's `identity` first and passes it back, so that the answer is never
+applied to a later stream of the same name.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+from ..errors import IncorrectParameterError, NotFoundError
+from .compaction.compactor import Compacted
+from .dlsn import DLSN
+from .names.windows import NEWEST
+from .namespace import Namespace
+from .reading.segment_list import after
+from .retention.truncation import Retained
+from .stream import Stream
+
+
+class StreamManager:
+    """Acts on the stream that has a given name."""
+
+    def __init__(self, namespace: Namespace, name: str) -> None:
+        self._namespace = namespace
+        self._context = namespace.context
+        self._name = name
+
+    async def list(self, *, recursive: bool) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the streams below this name, and the names that have unlisted streams below them."""
+        names = [name async for name in self._namespace.list(self._name, recursive=recursive)]
+        complete = recursive or self._context.federation is not None
+        return names, [] if complete else await self._context.logs.parents(self._name, names)
+
+    async def identity(self) -> int:
+        return (await Stream.load(self._context, self._name)).records.life
+
+    async def identity_and_end(self) -> tuple[int, DLSN]:
+        stream = await Stream.load(self._context, self._name)
+        return stream.records.life, after(await stream.segments.listed(NEWEST))
+
+    async def truncate(self, identity: int, before: DLSN, delete: bool) -> Retained:
+        return await (await Stream.load(self._context, self._name, identity)).truncate(before, delete=delete)
+
+    async def delete(self, identity: int | None) -> None:
+        self._context.check_writable()
+        stream = await Stream.load(self._context, self._name, identity)
+        await stream.delete(await stream.lock(30.0))
+
+    async def compact(self) -> Compacted:
+        """Compact however little has changed. Raises `IncorrectParameterError` without a compaction policy."""
+        stream = await Stream.load(self._context, self._name)
+        if (await stream.settings.own_policy()).compaction is None:
+            command = f"bookkeeper stream policy {shlex.quote(self._name)} --compact"
+            raise IncorrectParameterError(f"stream {self._name} has no compaction policy; set one with `{command}`")
+        return await stream.apply_compaction(force=True)
+
+    async def subscribers(self, *, delete: str | None, lag: bool) -> tuple[dict[str, DLSN | None], dict[str, int]]:
+        """Optionally delete one subscriber, and return the others' positions and, with `lag`, their lags."""
+        await Stream.load(self._context, self._name)
+        subscriptions = self._namespace.subscriptions(self._name)
+        known = await subscriptions.list()
+        if delete is not None:
+            if delete not in known:
+                raise NotFoundError(f"stream {self._name} has no subscriber {delete}")
+            await subscriptions.delete(delete)
+            del known[delete]
+        return known, {who: await self._namespace.lag(self._name, who) for who in known if lag}
