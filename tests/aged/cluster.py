@@ -103,7 +103,7 @@ class _Store(MemoryStore):
         super().__init__(runtime)
         self.cost = None
         for topic, stored in records.items():
-            self._topics[topic], self._keys[topic] = dict(stored), list(stored)
+            self._tables[topic], self._keys[topic] = dict(stored), list(stored)
             self._revisions[topic] = max((record.version for record in stored.values()), default=0)
         self._revision = max(self._revisions.values())
 
@@ -124,7 +124,7 @@ class _Store(MemoryStore):
     def permanent_records(self):
         return {
             topic: {key: records[key] for key in self._keys[topic] if records[key].session == PERMANENT}
-            for topic, records in self._topics.items()
+            for topic, records in self._tables.items()
         }
 
 

@@ -187,10 +187,10 @@ class SqliteUnderTest(RecordStoreUnderTest):
         async def refuse(call: Callable[[], Any]) -> Any:
             raise ServiceUnavailable("cut off")
 
-        vars(_record_store(driver))["_in_lane"] = refuse
+        vars(_record_store(driver))["_submit"] = refuse
 
     def heal(self, driver: MetadataDriver) -> None:
-        vars(_record_store(driver)).pop("_in_lane", None)
+        vars(_record_store(driver)).pop("_submit", None)
 
     def lose_answer(self, driver: MetadataDriver, operation: str) -> None:
         store = _record_store(driver)

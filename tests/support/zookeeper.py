@@ -134,9 +134,9 @@ async def abandon(driver: ZooKeeperDriver) -> None:
 
     await asyncio.to_thread(vanish)
     await driver._tasks.close()
-    assert zk._lane is not None
+    assert zk._executor is not None
     await zk._tasks.close()
-    await zk._lane.close()
+    await zk._executor.close()
     driver._opened = False
 
 

@@ -91,7 +91,7 @@ class Auditor:
                 done = False
                 with guarded("auditor"):
                     done = await self._step()
-                await (self._rest() if done else asyncio.sleep(RETRY_SECONDS))
+                await (self._wait_until_due() if done else asyncio.sleep(RETRY_SECONDS))
         finally:
             await tasks.close()
 
@@ -129,14 +129,14 @@ class Auditor:
 
     # --- watches ---
 
-    async def _follow(self, news: Callable[[], AsyncGenerator[Any, None]], take: Callable[[Any], None]) -> None:
+    async def _follow(self, watch: Callable[[], AsyncGenerator[Any, None]], handle: Callable[[Any], None]) -> None:
         """Pass each update of a watch to `handle`, and restart the watch if it ends."""
         while True:
             with guarded("auditor's watch"):
                 try:
-                    async with aclosing(news()) as following:
+                    async with aclosing(watch()) as following:
                         async for item in following:
-                            take(item)
+                            handle(item)
                             self._wake.set()
                 except MetadataError as error:
                     log.warning("the auditor cannot watch the metadata store: %s", error)
@@ -160,7 +160,7 @@ class Auditor:
 
     # --- scheduling ---
 
-    async def _rest(self) -> None:
+    async def _wait_until_due(self) -> None:
         """Wait for a watch event, or until an audit or check is due."""
         checks = () if self._losses.planned else self._checks.values()  # they wait for a delayed audit
         left = min((self._audit_at, *checks)) - self._runtime.now()
@@ -263,7 +263,7 @@ class Auditor:
         self._losses.audited(available | report.restarting)  # restarting bookies stay under watch
         self._asked = self._first_audit = False
         self._audit_at = audit_at
-        _tell("bookie audit", report)
+        _log_report("bookie audit", report)
 
     async def _next_audit(self, restarting: Collection[BookieId]) -> float:
         due = self._next_periodic()
@@ -288,7 +288,7 @@ class Auditor:
                 with self.stats.CHECK_ALL_LEDGERS_TIME.timed(self._runtime.now):
                     report = await self._check_all_ledgers()
                 self.stats.checked(report.shapes)
-                _tell("check of all ledgers", report)
+                _log_report("check of all ledgers", report)
                 now = self._runtime.now()
                 self._silent_since = {bookie: self._silent_since.get(bookie, now) for bookie in report.silent}
                 if report.silent - report.lost:
@@ -322,6 +322,6 @@ class Auditor:
         )
 
 
-def _tell(what: str, report: AuditReport) -> None:
+def _log_report(what: str, report: AuditReport) -> None:
     lost = f"; copies are missing on {', '.join(sorted(report.lost))}" if report.lost else ""
     log.info("%s: %d ledgers, %d marked%s", what, report.ledgers, report.marked, lost)

@@ -35,7 +35,7 @@ from .restarts import Restarts
 
 log = logging.getLogger(__name__)
 
-ENTRIES_IN_A_TURN = 1000
+ENTRIES_PER_ITERATION = 1000
 """The entries that the replicas check compares before it yields to the event loop."""
 
 
@@ -82,11 +82,11 @@ class ReplicasReport:
             self.NUM_LEDGERS_HAVING_LESS_THAN_WQ_REPLICAS_OF_AN_ENTRY += 1
 
 
-async def walk(driver: MetadataDriver, at_once: int, look: Callable[[int], Awaitable[None]]) -> None:
+async def walk(driver: MetadataDriver, at_once: int, visit: Callable[[int], Awaitable[None]]) -> None:
     """Run a callback on every ledger, with bounded concurrency. Raises its errors, and `MetadataError`."""
     async with aclosing(batches(driver.ledgers, at_once)) as found:
         async for ledgers in found:
-            outcomes = await asyncio.gather(*map(look, ledgers), return_exceptions=True)
+            outcomes = await asyncio.gather(*map(visit, ledgers), return_exceptions=True)
             for ledger_id, outcome in zip(ledgers, outcomes, strict=True):
                 if isinstance(outcome, CorruptMetadata):
                     log.error("ledger %d cannot be audited, because its metadata is corrupt: %s", ledger_id, outcome)
@@ -117,7 +117,7 @@ async def audit_bookies(
     """
     report = AuditReport()
 
-    async def look(ledger_id: int) -> None:
+    async def visit(ledger_id: int) -> None:
         try:
             metadata = (await driver.ledgers.read(ledger_id)).value
         except NoSuchLedger:
@@ -134,7 +134,7 @@ async def audit_bookies(
             parts = fragments_of(metadata, metadata.last_ensemble[0] - 1)
             report.ranking.add(ledger_id, min(part.fewest_copies(available) for part in parts))
 
-    await walk(driver, AT_ONCE, look)
+    await walk(driver, AT_ONCE, visit)
     return report
 
 
@@ -153,7 +153,7 @@ async def check_all_ledgers(
     """
     report = AuditReport()
 
-    async def look(ledger_id: int) -> None:
+    async def visit(ledger_id: int) -> None:
         try:
             metadata = (await driver.ledgers.read(ledger_id)).value
             last_confirmed = metadata.last_entry_id
@@ -174,7 +174,7 @@ async def check_all_ledgers(
             report.marked += 1
             report.lost.update(bad)
 
-    await walk(driver, min(at_once, AT_ONCE), look)
+    await walk(driver, min(at_once, AT_ONCE), visit)
     return report
 
 
@@ -192,7 +192,7 @@ async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> Replicas
     """Ask all bookies which entries they have, and count ledgers with too few copies. Raises `MetadataError`."""
     report = ReplicasReport()
 
-    async def look(ledger_id: int) -> None:
+    async def visit(ledger_id: int) -> None:
         try:
             metadata = (await driver.ledgers.read(ledger_id)).value
         except NoSuchLedger:
@@ -200,7 +200,7 @@ async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> Replicas
         if metadata.closed and metadata.last_entry_id >= 0 and await driver.underreplication.info(ledger_id) is None:
             report.count(metadata, await _fewest_copies(metadata, client))
 
-    await walk(driver, AT_ONCE, look)
+    await walk(driver, AT_ONCE, visit)
     return report
 
 
@@ -212,8 +212,8 @@ async def _fewest_copies(metadata: LedgerMetadata, client: BookKeeper) -> int:
     most_missing = 0
     for fragment in fragments_of(metadata, metadata.last_entry_id):
         has = [(index, found) for index, name in enumerate(fragment.ensemble) if (found := listed[name]) is not None]
-        for start in range(fragment.first, fragment.last + 1, ENTRIES_IN_A_TURN):
-            for entry in range(start, min(start + ENTRIES_IN_A_TURN, fragment.last + 1)):
+        for start in range(fragment.first, fragment.last + 1, ENTRIES_PER_ITERATION):
+            for entry in range(start, min(start + ENTRIES_PER_ITERATION, fragment.last + 1)):
                 missing = sum(fragment.needs(index, entry) and entry not in found for index, found in has)
                 most_missing = max(most_missing, missing)
             await asyncio.sleep(0)

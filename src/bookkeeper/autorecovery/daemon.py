@@ -47,7 +47,7 @@ def repair_with(
         client,
         LedgerChecker(runtime, context, in_flight=config.inFlightReadEntryNumInLedgerChecker),
         pace=pace or Pace(runtime, config.replicationRateByBytes, time_share),
-        first_stretch=config.rereplicationEntryBatchSize,
+        first_batch=config.rereplicationEntryBatchSize,
         flush_seconds=config.flushInterval / 1000,
         space=Space(config, client),
     )

@@ -92,9 +92,9 @@ class Fragment:
             return
         yield first
         if wanted:
-            stretch = span // wanted
-            for start in range(first, last - stretch + 1, stretch):
-                entry = random.randrange(start, start + stretch)
+            interval = span // wanted
+            for start in range(first, last - interval + 1, interval):
+                entry = random.randrange(start, start + interval)
                 if first < entry < last and self.needs(index, entry):
                     yield entry
         if last != first:

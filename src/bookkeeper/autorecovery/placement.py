@@ -36,12 +36,12 @@ class PlacementReport:
     NUM_LEDGERS_OUTSIDE_THEIR_GROUPS: int = 0
     """Not a Java name. They are not marked: `bookkeeper rebalance` moves them."""
 
-    def count(self, stands: Adherence) -> None:
+    def count(self, adherence: Adherence) -> None:
         """Count a ledger by how well it adheres to the placement policy."""
         self.ledgers += 1
-        if stands is Adherence.FAIL:
+        if adherence is Adherence.FAIL:
             self.NUM_LEDGERS_NOT_ADHERING_TO_PLACEMENT_POLICY += 1
-        elif stands is Adherence.MEETS_SOFT:
+        elif adherence is Adherence.MEETS_SOFT:
             self.NUM_LEDGERS_SOFTLY_ADHERING_TO_PLACEMENT_POLICY += 1
 
 
@@ -58,7 +58,7 @@ async def check_placement(
         report.NUM_UNDERREPLICATED_LEDGERS_ELAPSED_RECOVERY_GRACE_PERIOD = await _overdue(driver, overdue_before)
     await placement.refresh()
 
-    async def look(ledger_id: int) -> None:
+    async def visit(ledger_id: int) -> None:
         try:
             metadata = (await driver.ledgers.read(ledger_id)).value
         except NoSuchLedger:
@@ -68,13 +68,13 @@ async def check_placement(
         await placement.load_groups(metadata.custom_metadata)
         if placement.outsiders(metadata.custom_metadata, bookies_of(metadata)):
             report.NUM_LEDGERS_OUTSIDE_THEIR_GROUPS += 1
-        stands = min(placement.adherence(ensemble, metadata.quorums) for ensemble in metadata.ensembles.values())
-        report.count(stands)
-        if stands is Adherence.FAIL and mark:
+        adherence = min(placement.adherence(ensemble, metadata.quorums) for ensemble in metadata.ensembles.values())
+        report.count(adherence)
+        if adherence is Adherence.FAIL and mark:
             await driver.underreplication.mark(ledger_id, ())
             report.marked += 1
 
-    await walk(driver, AT_ONCE, look)
+    await walk(driver, AT_ONCE, visit)
     return report
 
 

@@ -68,7 +68,7 @@ class Repair:
         checker: LedgerChecker,
         *,
         pace: Pace,
-        first_stretch: int,
+        first_batch: int,
         flush_seconds: float,
         space: Space,
     ) -> None:
@@ -79,7 +79,7 @@ class Repair:
         self._checker = checker
         self._space = space
         self._pace = pace
-        self._first_stretch = first_stretch
+        self._first_batch = first_batch
         self.standing = Standing(driver, client.context)
         self.stats = WorkerStats()
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
@@ -374,7 +374,7 @@ class Repair:
     def _copier(self, record: LedgerMetadata) -> Copier:
         replicas = Replicas(self._context, record, digest_of(record))
         key = master_key(record.password or b"")
-        return Copier(self._context, replicas, key, self._pace, self._first_stretch, self.stats, self._space)
+        return Copier(self._context, replicas, key, self._pace, self._first_batch, self.stats, self._space)
 
     async def copy(
         self,

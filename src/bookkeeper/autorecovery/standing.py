@@ -12,7 +12,7 @@ from ..types import BookieId
 
 log = logging.getLogger(__name__)
 
-MOMENT_SECONDS = 1.0
+CACHE_SECONDS = 1.0
 """How long the lists are cached."""
 
 
@@ -34,17 +34,17 @@ class Standing:
 
     async def writable(self) -> frozenset[BookieId]:
         """Return the writable bookies. Raises `MetadataError`."""
-        await self._look()
+        await self._refresh()
         return self._writable
 
     async def available(self) -> frozenset[BookieId]:
         """Return the writable and the read-only bookies. Raises `MetadataError`."""
-        await self._look()
+        await self._refresh()
         return self._writable | self._read_only
 
     async def is_java(self, bookie: BookieId) -> bool:
         """Whether the bookie may be Java's, whose default engine cannot list entries. Raises `MetadataError`."""
-        await self._look()
+        await self._refresh()
         if bookie not in self._java:
             try:
                 properties = (await self._driver.discovery.info(bookie)).properties
@@ -55,7 +55,7 @@ class Standing:
 
     async def is_refilling(self, bookie: BookieId) -> bool:
         """Whether the bookie was emptied, and still needs its free space for its own data. Raises `MetadataError`."""
-        await self._look()
+        await self._refresh()
         if bookie not in self._refilling:
             self._refilling[bookie] = await BookieRecords(self._driver).is_in_first_refill_round(bookie)
         return self._refilling[bookie]
@@ -64,10 +64,10 @@ class Standing:
         """Expire the cache, so that the next call reads the metadata store."""
         self._seen_at = float("-inf")
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Reload the bookies and refresh the placement policy, if the cache has expired."""
         now = self._context.runtime.now()
-        if now - self._seen_at < MOMENT_SECONDS:
+        if now - self._seen_at < CACHE_SECONDS:
             return
         await self._context.placement.refresh()
         try:

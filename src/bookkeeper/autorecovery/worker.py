@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 
 PAUSE_LOG_SECONDS = 30.0
 
-MOST_KEPT = 2000
+MAX_DEFERRED = 2000
 """The most locks held for deferred ledgers, and the most ledgers whose failures are remembered."""
 
 FIRST_WAIT_SHARE = 32
@@ -121,11 +121,11 @@ class ReplicationWorker:
         try:
             self._tasks.spawn(self._watch_arrivals(), name="bookies")
             at_once = range(self._config.rwLedgersAtOnce)
-            await asyncio.gather(*(self._tasks.spawn(self._one_after_the_other(), name="worker") for _ in at_once))
+            await asyncio.gather(*(self._tasks.spawn(self._work(), name="worker") for _ in at_once))
         finally:
             await self._tasks.close()
 
-    async def _one_after_the_other(self) -> None:
+    async def _work(self) -> None:
         while True:
             with guarded("replication worker"):
                 try:
@@ -161,7 +161,7 @@ class ReplicationWorker:
     async def _take(self) -> LedgerLock:
         """Wait for an under-replicated ledger, and lock it. Raises `MetadataError`."""
         async with self._taking:
-            while len(self._kept) >= MOST_KEPT:
+            while len(self._kept) >= MAX_DEFERRED:
                 self._fewer_kept.clear()
                 await self._fewer_kept.wait()
             lock = await self._queue.take()
@@ -175,15 +175,15 @@ class ReplicationWorker:
         """
         lock = await self._take()
         stats, started = self._repair.stats, self._runtime.now()
-        whole = False
+        replicated = False
         try:
-            whole = await while_held(self._tasks, lock, self._rereplicate(lock))
-            return whole
+            replicated = await while_held(self._tasks, lock, self._rereplicate(lock))
+            return replicated
         except BookKeeperError as error:
             stats.exceptions[type(error).__name__] += 1
             raise
         finally:
-            (stats.rereplicate.ok if whole else stats.rereplicate.fail)(self._runtime.now() - started)
+            (stats.rereplicate.ok if replicated else stats.rereplicate.fail)(self._runtime.now() - started)
             if self._kept.get(lock.ledger_id) is not lock:
                 await self._release(lock)
 
@@ -211,25 +211,25 @@ class ReplicationWorker:
             writable = await self._repair.standing.writable()
             if await self._repair.may_be_skipping(record):
                 recheck_after = max(recheck_after, QUIET_SECONDS)
-            whole = not damages and not open_end_at_risk(record, last_confirmed, writable)
+            replicated = not damages and not open_end_at_risk(record, last_confirmed, writable)
             if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and record.closed:
-                whole, recheck_after = await self._repair.adhere(mover, record), mover.unstable_seconds
-                whole = whole and not (await self._examine(ledger_id))[2]
+                replicated, recheck_after = await self._repair.adhere(mover, record), mover.unstable_seconds
+                replicated = replicated and not (await self._examine(ledger_id))[2]
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
-            whole = True
+            replicated = True
         except (ServiceUnavailable, SessionLost):
             raise
         except (BKError, CorruptMetadata) as error:
             self._repair.stats.exceptions[type(error).__name__] += 1
             log.warning("ledger %d cannot be repaired now: %s", ledger_id, error)
-            whole = False
-        if not whole:
+            replicated = False
+        if not replicated:
             self._repair.stats.NUM_DEFER_LEDGER_LOCK_RELEASE_OF_FAILED_LEDGER += 1
             self._keep(lock, partial(_wait, arrival, self._wait_after_failure(ledger_id)))
             return False
         self._failures.pop(ledger_id, None)
         if recheck_after:
-            self._keep(lock, partial(self._stays_whole, ledger_id, recheck_after))
+            self._keep(lock, partial(self._stays_replicated, ledger_id, recheck_after))
         else:
             await lock.mark_replicated()
         return True
@@ -258,7 +258,7 @@ class ReplicationWorker:
         """Return the seconds for which to keep a ledger's lock after a failed repair."""
         failures = self._failures.pop(ledger_id, 0)
         self._failures[ledger_id] = failures + 1
-        while len(self._failures) > MOST_KEPT:
+        while len(self._failures) > MAX_DEFERRED:
             self._failures.popitem(last=False)
         longest = self._config.lockReleaseOfFailedLedgerGracePeriod
         seconds = float(min(longest, longest // FIRST_WAIT_SHARE << min(failures, 5))) / 1000
@@ -294,7 +294,7 @@ class ReplicationWorker:
         while await self._restarting(record):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _stays_whole(self, ledger_id: int, seconds: float) -> bool:
+    async def _stays_replicated(self, ledger_id: int, seconds: float) -> bool:
         """Wait `seconds`, and return whether the ledger is still fully replicated.
 
         The wait gives its writer time to mark it again, or a Java target time to discard its copy.

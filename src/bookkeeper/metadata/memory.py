@@ -42,7 +42,7 @@ class StoreFaults:
         """Called after the store has applied a request. Sleep to delay the response, or raise `ServiceUnavailable` with
         `maybe_applied` to drop it."""
 
-    def news_delay(self, client: str) -> float:  # noqa: ARG002
+    def notification_delay(self, client: str) -> float:  # noqa: ARG002
         """Return the delay in seconds before the client is notified of a change."""
         return 0.0
 
@@ -54,8 +54,8 @@ class MemoryStore:
         self.faults = faults if faults is not None else StoreFaults()
         self._runtime = runtime
         self._context = contextvars.copy_context()
-        self._topics: dict[str, dict[str, Record]] = {topic: {} for topic in Topic}
-        self._keys: dict[str, list[str]] = {topic: [] for topic in Topic}
+        self._tables: dict[str, dict[str, Record]] = {table: {} for table in Topic}
+        self._keys: dict[str, list[str]] = {table: [] for table in Topic}
         """Each table's keys, in ascending order."""
         self._revisions: dict[str, Version] = dict.fromkeys(Topic, 0)
         self._revision: Version = 0
@@ -76,15 +76,15 @@ class MemoryStore:
             tx.undo()
             raise
         if tx.changes:
-            self._tell(tx.changes)
+            self._notify(tx.changes)
         if self.on_change is not None:
-            for topic, key in tx.changes:
-                self.on_change(Topic(topic), key, self._topics[topic].get(key))
+            for table, key in tx.changes:
+                self.on_change(Topic(table), key, self._tables[table].get(key))
         return result
 
-    def records(self, topic: Topic) -> dict[str, Record]:
+    def records(self, table: Topic) -> dict[str, Record]:
         """Return a copy of a table's records by key."""
-        return dict(self._topics[topic])
+        return dict(self._tables[table])
 
     # --- sessions ---
 
@@ -109,10 +109,10 @@ class MemoryStore:
         timer.cancel()
 
         def remove(tx: Transaction) -> None:
-            for topic in Topic:
-                for record in self.records(topic).values():
+            for table in Topic:
+                for record in self.records(table).values():
                     if record.session == session:
-                        tx.delete(topic, record.key)
+                        tx.delete(table, record.key)
 
         self.transact(remove)
 
@@ -130,9 +130,9 @@ class MemoryStore:
     def detach(self, client: _Client) -> None:
         self._clients.pop(client, None)
 
-    def _tell(self, changes: Changes) -> None:
+    def _notify(self, changes: Changes) -> None:
         for client, context in self._clients.items():
-            context.run(self._runtime.call_later, self.faults.news_delay(client.name), client.hear, changes)
+            context.run(self._runtime.call_later, self.faults.notification_delay(client.name), client.receive, changes)
 
 
 class _MemoryTransaction(Transaction):
@@ -142,66 +142,66 @@ class _MemoryTransaction(Transaction):
         self._before: list[tuple[Topic, str, Record | None, Version]] = []
         """The undo log: table, key, record and table revision before each change."""
 
-    def get(self, topic: Topic, key: str) -> Record | None:
-        return self._store._topics[topic].get(key)
+    def get(self, table: Topic, key: str) -> Record | None:
+        return self._store._tables[table].get(key)
 
-    def put(self, topic: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         if session != PERMANENT and not self._store.is_live(session):
             raise SessionLost("the session with the metadata store has ended")
-        old = self.get(topic, key)
-        version = self._next_revision(topic, key, old)
+        old = self.get(table, key)
+        version = self._next_revision(table, key, old)
         ctime = old.ctime_ms if old is not None else self._store._runtime.wall_ms()
         if old is None:
-            insort(self._store._keys[topic], key)
-        self._store._topics[topic][key] = Record(key, bytes(data), version, ctime, session)
+            insort(self._store._keys[table], key)
+        self._store._tables[table][key] = Record(key, bytes(data), version, ctime, session)
         return version
 
-    def delete(self, topic: Topic, key: str) -> None:
-        old = self.get(topic, key)
+    def delete(self, table: Topic, key: str) -> None:
+        old = self.get(table, key)
         if old is not None:
-            self._next_revision(topic, key, old)
-            self._remove(topic, key)
+            self._next_revision(table, key, old)
+            self._remove(table, key)
 
-    def _remove(self, topic: Topic, key: str) -> None:
-        keys = self._store._keys[topic]
+    def _remove(self, table: Topic, key: str) -> None:
+        keys = self._store._keys[table]
         del keys[bisect_left(keys, key)]
-        del self._store._topics[topic][key]
+        del self._store._tables[table][key]
 
-    def scan(self, topic: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
-        records = self._store._topics[topic]
-        return [records[key] for key in self.keys(topic, after=after, limit=limit)]
+    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+        records = self._store._tables[table]
+        return [records[key] for key in self.keys(table, after=after, limit=limit)]
 
-    def keys(self, topic: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
-        keys = self._store._keys[topic]
+    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+        keys = self._store._keys[table]
         start, end = bisect_right(keys, after), bisect_left(keys, before)
         return keys[start : end if limit is None else min(end, start + limit)]
 
-    def clear(self, topic: Topic) -> None:
-        for key in self.keys(topic):
-            self.delete(topic, key)
+    def clear(self, table: Topic) -> None:
+        for key in self.keys(table):
+            self.delete(table, key)
 
-    def revision(self, topic: Topic) -> Version:
-        return self._store._revisions[topic]
+    def revision(self, table: Topic) -> Version:
+        return self._store._revisions[table]
 
-    def _next_revision(self, topic: Topic, key: str, old: Record | None) -> Version:
+    def _next_revision(self, table: Topic, key: str, old: Record | None) -> Version:
         store = self._store
-        self._before.append((topic, key, old, store._revisions[topic]))
-        self.changes.append((topic, key))
+        self._before.append((table, key, old, store._revisions[table]))
+        self.changes.append((table, key))
         store._revision += 1
-        store._revisions[topic] = store._revision
+        store._revisions[table] = store._revision
         return store._revision
 
     def undo(self) -> None:
-        for topic, key, record, revision in reversed(self._before):
-            self._store._revisions[topic] = revision
-            there = self.get(topic, key) is not None
+        for table, key, record, revision in reversed(self._before):
+            self._store._revisions[table] = revision
+            there = self.get(table, key) is not None
             if record is None:
                 if there:
-                    self._remove(topic, key)
+                    self._remove(table, key)
             else:
                 if not there:
-                    insort(self._store._keys[topic], key)
-                self._store._topics[topic][key] = record
+                    insort(self._store._keys[table], key)
+                self._store._tables[table][key] = record
 
 
 class _Client(RecordStore):
@@ -248,7 +248,7 @@ class _Client(RecordStore):
         await faults.after(self.name, name)
         return result
 
-    def hear(self, changes: Changes) -> None:
+    def receive(self, changes: Changes) -> None:
         if self._open:
             self.on_changes(changes)
 

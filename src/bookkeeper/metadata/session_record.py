@@ -44,7 +44,7 @@ class SessionRecord:
         self._owner = quote(owner, safe="")
         self._state = state
         self._interval = interval
-        self._member: Member | None = None
+        self._node: Member | None = None
         self._published = b""
         self._count = 0
         self._reconnected = False
@@ -76,7 +76,7 @@ class SessionRecord:
 
     async def _step(self, *, verify: bool) -> bool:
         """Publish the state if necessary, and return whether the session's records may have been rolled back."""
-        old, state, reconnected = self._member, self._state(), self._reconnected
+        old, state, reconnected = self._node, self._state(), self._reconnected
         self._reconnected = False
         changed = old is None or state != self._published
         try:
@@ -93,7 +93,7 @@ class SessionRecord:
         except MetadataError:
             self._reconnected |= reconnected
             raise
-        self._member, self._published = new, state
+        self._node, self._published = new, state
         if old is not None:
             with suppress(MetadataError):  # it is then removed later
                 await old.leave()

@@ -30,7 +30,7 @@ from .uri import ServiceUri
 
 T = TypeVar("T")
 
-Line = deque[Call[Any]]
+Queue = deque[Call[Any]]
 """Transactions that wait for the worker thread. The loop appends, and the thread pops from the left."""
 
 log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ LIMITS = TransactionLimits(operations=SCAN_LIMIT, bytes=LARGEST_RECORD)
 BUSY_TIMEOUT_MS = 5_000
 """How long one transaction waits for those of other processes."""
 
-TOGETHER = 128
+MAX_BATCH = 128
 """The most transactions in one commit, which then locks the file for a few milliseconds."""
 
 LONGEST_POLL_PAUSE_SECONDS = 5.0
@@ -76,58 +76,58 @@ class SqliteStore(RecordStore):
             clock_ms=lambda: int(runtime.now() * 1000),
             wall_ms=runtime.wall_ms,
         )
-        self._lane: Workers | None = None
-        self._lines: tuple[Line, Line] = (deque(), deque())  # transactions that read, and that write
+        self._executor: Workers | None = None
+        self._queues: tuple[Queue, Queue] = (deque(), deque())  # transactions that read, and that write
         self._scope = TaskScope(runtime, "metadata-sqlite")
 
     async def open(self, *, create: bool = False) -> None:
-        if self._lane is None:
-            self._lane = self._runtime.workers("metadata-sqlite")
-        await self._lane.submit(partial(self._file.open, BUSY_TIMEOUT_MS, create=create))
+        if self._executor is None:
+            self._executor = self._runtime.workers("metadata-sqlite")
+        await self._executor.submit(partial(self._file.open, BUSY_TIMEOUT_MS, create=create))
         self._scope.spawn(self._poll(), name="poll")
 
     async def close(self) -> None:
         await self._scope.close()
-        if self._lane is not None:
-            lane, self._lane = self._lane, None
+        if self._executor is not None:
+            executor, self._executor = self._executor, None
             try:
-                await lane.submit(self._file.close)
+                await executor.submit(self._file.close)
             finally:
-                await lane.close()
+                await executor.close()
 
     async def run(self, name: str, transaction: Callable[[Transaction], T], *, write: bool = True) -> T:  # noqa: ARG002
-        return await self._in_lane(_Joined(Call(transaction), self._file, self._lines[write], write))
+        return await self._submit(_GroupCommit(Call(transaction), self._file, self._queues[write], write))
 
     async def start_session(self, timeout: float) -> int:
-        return await self._in_lane(lambda: self._file.start_session(int(timeout * 1000)))
+        return await self._submit(lambda: self._file.start_session(int(timeout * 1000)))
 
     async def renew_session(self, session: int, timeout: float) -> bool:
-        return await self._in_lane(lambda: self._file.renew_session(session, int(timeout * 1000)))
+        return await self._submit(lambda: self._file.renew_session(session, int(timeout * 1000)))
 
     async def end_session(self, session: int) -> None:
-        await self._in_lane(lambda: self._file.end_session(session))
+        await self._submit(lambda: self._file.end_session(session))
 
-    async def _in_lane(self, call: Callable[[], T]) -> T:
+    async def _submit(self, call: Callable[[], T]) -> T:
         """Run `call` on the worker thread. Changes are reported even if it fails or the caller is cancelled."""
-        if self._lane is None:
+        if self._executor is None:
             raise ServiceUnavailable("the metadata driver is not open")
-        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         def done(outcome: _Outcome | None, error: BaseException | None) -> None:
             assert outcome is not None, error
-            if outcome.news is None or outcome.news:
-                self.on_changes(outcome.news)
-            if answer.done():
+            if outcome.changes is None or outcome.changes:
+                self.on_changes(outcome.changes)
+            if response.done():
                 return
             if outcome.error is not None:
-                answer.set_exception(outcome.error)
+                response.set_exception(outcome.error)
             else:
-                answer.set_result(outcome.result)
+                response.set_result(outcome.result)
 
-        if isinstance(call, _Joined):
-            call.queue()
-        self._lane.post(_step, (call, self._file), done)
-        return await answer
+        if isinstance(call, _GroupCommit):
+            call.enqueue()
+        self._executor.post(_step, (call, self._file), done)
+        return await response
 
     async def _poll(self) -> None:
         """Poll for changes by other processes until cancelled. While the file is unreadable, back off and log once."""
@@ -136,7 +136,7 @@ class SqliteStore(RecordStore):
         while True:
             await asyncio.sleep(backoff.pause(failures))
             try:
-                await self._in_lane(self._file.poll)
+                await self._submit(self._file.poll)
             except MetadataError as error:
                 if not failures:
                     log.warning("cannot poll the metadata file for changes: %s", error)
@@ -145,29 +145,29 @@ class SqliteStore(RecordStore):
                 failures = 0
 
 
-class _Joined(Generic[T]):
+class _GroupCommit(Generic[T]):
     """Runs a transaction in one commit with those queued behind it, unless an earlier batch has included it.
 
     The executor runs these in queue order, so a transaction that has not run yet is at the head of the queue.
     """
 
-    __slots__ = ("_call", "_file", "_line", "_write")
+    __slots__ = ("_call", "_file", "_queue", "_write")
 
-    def __init__(self, call: Call[T], file: SqliteFile, line: Line, write: bool) -> None:
+    def __init__(self, call: Call[T], file: SqliteFile, queue: Queue, write: bool) -> None:
         self._call = call
         self._file = file
-        self._line = line
+        self._queue = queue
         self._write = write
 
-    def queue(self) -> None:
+    def enqueue(self) -> None:
         """Queue the transaction. Call this on the event loop, before posting it to the executor."""
-        self._line.append(self._call)
+        self._queue.append(self._call)
 
     def __call__(self) -> T:
-        line = self._line
+        queue = self._queue
         if not self._call.done:
-            assert line[0] is self._call
-            self._file.run([line.popleft() for _ in range(min(len(line), TOGETHER))], write=self._write)
+            assert queue[0] is self._call
+            self._file.run([queue.popleft() for _ in range(min(len(queue), MAX_BATCH))], write=self._write)
         return self._call.outcome()
 
 
@@ -176,7 +176,7 @@ class _Outcome(NamedTuple):
 
     result: Any
     error: BaseException | None
-    news: Changes
+    changes: Changes
 
 
 def _step(call: Callable[[], Any], file: SqliteFile) -> _Outcome:

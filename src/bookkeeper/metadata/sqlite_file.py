@@ -77,8 +77,8 @@ PRUNE_EVERY = 1_000
 LARGEST_RECORD = 64 * 1024 * 1024
 """The size limit of a value in bytes, which SQLite enforces."""
 
-LOOK_AT_ALL_MS = 1_000
-LOOK_AT_ALL_MS_EACH = 20
+CHECK_ALL_MS = 1_000
+CHECK_ALL_MS_EACH = 20
 """The interval between checks of all sessions' locks, and what each session adds to it."""
 
 _BUSY, _LOCKED, _CORRUPT, _TOO_BIG, _NOT_A_DATABASE = 5, 6, 11, 18, 26
@@ -134,11 +134,11 @@ class SqliteFile:
         self._data_version = -1
         self._seen: Version = 0
         """The last revision that `poll` has reported."""
-        self._news: list[Change] | None = []
+        self._changes: list[Change] | None = []
         """This cluster's changes since `take_changes`, or None if they are unknown."""
         self._locks: dict[int, int] = {}
         """Our sessions and the descriptors of their locked files."""
-        self._look_at_all_ms = 0
+        self._check_all_ms = 0
         """When all sessions' locks are checked next."""
 
     # --- open and close ---
@@ -191,7 +191,7 @@ class SqliteFile:
                 f"metadata file {self.path} was removed; restore it with `bookkeeper metadata restore FILE`"
             )
         self.open(opened[1], create=False)
-        self._news = None
+        self._changes = None
 
     def _prepare(self, db: sqlite3.Connection) -> None:
         mode = db.execute("PRAGMA journal_mode=WAL").fetchone()[0]
@@ -250,7 +250,7 @@ class SqliteFile:
         finally:
             for call in calls:
                 call.done = True
-        self._add_news(changes)
+        self._add_changes(changes)
 
     def _run_one(self, db: sqlite3.Connection, call: Call[Any]) -> list[Change]:
         """Run one transaction in a savepoint, and return its changes. Raises only if the whole batch has failed."""
@@ -270,12 +270,12 @@ class SqliteFile:
     def take_changes(self) -> Changes:
         """Return and clear the changes that this connection has made or polled. None means that anything may have
         changed."""
-        news, self._news = self._news, []
-        return news
+        changes, self._changes = self._changes, []
+        return changes
 
-    def _add_news(self, changes: list[Change]) -> None:
-        if self._news is not None:
-            self._news += changes
+    def _add_changes(self, changes: list[Change]) -> None:
+        if self._changes is not None:
+            self._changes += changes
 
     @contextlib.contextmanager
     def _transaction(self, *, write: bool = True) -> Iterator[sqlite3.Connection]:
@@ -311,9 +311,9 @@ class SqliteFile:
         self._data_version = data_version
         self._seen = last
         if len(rows) != missed:
-            self._news = None  # some were pruned, or the database was restored
+            self._changes = None  # some were pruned, or the database was restored
         else:
-            self._add_news([(topic, key) for root, topic, key in rows if root == self.root])
+            self._add_changes([(table, key) for root, table, key in rows if root == self.root])
 
     # --- sessions ---
 
@@ -360,7 +360,7 @@ class SqliteFile:
             return
         with self._transaction() as db:
             changes = self._remove_session(db, session)
-        self._add_news(changes)
+        self._add_changes(changes)
         self._unlock(session)
 
     def owns(self, session: int) -> bool:
@@ -385,7 +385,7 @@ class SqliteFile:
             ended = self._ended(db, watched)  # again, now that none can be renewed
             for session in ended:
                 changes += self._remove_session(db, session)
-        self._add_news(changes)
+        self._add_changes(changes)
         for session in ended:
             if session not in self._locks:
                 _unlink(self._lock_path(session))
@@ -393,14 +393,14 @@ class SqliteFile:
     def _watched(self, db: sqlite3.Connection) -> list[int]:
         """Return the other processes' sessions whose locks are due to be checked."""
         now = self._clock_ms()
-        if now < self._look_at_all_ms:
+        if now < self._check_all_ms:
             own = max(self._locks, default=0)
             following = db.execute("SELECT min(id) FROM sessions WHERE id > ?", (own,)).fetchone()[0]
             if following is None:
                 following = db.execute("SELECT min(id) FROM sessions").fetchone()[0]
             return [following] if following is not None and following not in self._locks else []
         others = [session for (session,) in db.execute("SELECT id FROM sessions") if session not in self._locks]
-        self._look_at_all_ms = now + LOOK_AT_ALL_MS + LOOK_AT_ALL_MS_EACH * len(others)
+        self._check_all_ms = now + CHECK_ALL_MS + CHECK_ALL_MS_EACH * len(others)
         return others
 
     def _ended(self, db: sqlite3.Connection, watched: list[int]) -> list[int]:
@@ -420,10 +420,10 @@ class SqliteFile:
             "SELECT root, topic, key FROM records WHERE session = ? AND session != 0 ORDER BY root, topic, key",
             (session,),
         ).fetchall()
-        for root, topic, key in owned:
-            record_change(db, root, topic, key, self.wall_ms())
-            db.execute("DELETE FROM records WHERE root = ? AND topic = ? AND key = ?", (root, topic, key))
-        return [(topic, key) for root, topic, key in owned if root == self.root]
+        for root, table, key in owned:
+            record_change(db, root, table, key, self.wall_ms())
+            db.execute("DELETE FROM records WHERE root = ? AND topic = ? AND key = ?", (root, table, key))
+        return [(table, key) for root, table, key in owned if root == self.root]
 
     def _lock_path(self, session: int) -> str:
         return f"{self.path}.s{session}"
@@ -469,17 +469,17 @@ def _last_revision(db: sqlite3.Connection) -> Version:
     return int(row[0]) if row is not None else 0
 
 
-def record_change(db: sqlite3.Connection, root: str, topic: str, key: str, wall_ms: int) -> Version:
+def record_change(db: sqlite3.Connection, root: str, table: str, key: str, wall_ms: int) -> Version:
     """Append a record's change to the change log, and return its new version."""
     cursor = db.execute(
-        "INSERT INTO changes (root, topic, key, at_ms) VALUES (?, ?, ?, ?)", (root, topic, key, wall_ms)
+        "INSERT INTO changes (root, topic, key, at_ms) VALUES (?, ?, ?, ?)", (root, table, key, wall_ms)
     )
     revision = cursor.lastrowid
     assert revision is not None
     db.execute(
         "INSERT INTO topics (root, topic, revision) VALUES (?, ?, ?) "
         "ON CONFLICT (root, topic) DO UPDATE SET revision = excluded.revision",
-        (root, topic, revision),
+        (root, table, revision),
     )
     if revision % PRUNE_EVERY == 0:
         db.execute(
@@ -497,54 +497,54 @@ class _SqliteTransaction(Transaction):
         self._wall_ms = file.wall_ms
         self.changes: list[Change] = []
 
-    def get(self, topic: Topic, key: str) -> Record | None:
+    def get(self, table: Topic, key: str) -> Record | None:
         row = self._db.execute(
             "SELECT key, data, version, ctime_ms, session FROM records WHERE root = ? AND topic = ? AND key = ?",
-            (self._root, topic, key),
+            (self._root, table, key),
         ).fetchone()
         return None if row is None else _record(row)
 
-    def put(self, topic: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         if session != PERMANENT and not (self._file.owns(session) and self._is_live(session)):
             raise SessionLost("the session with the metadata store has ended")
-        version = self._changed(topic, key)
+        version = self._changed(table, key)
         self._db.execute(
             "INSERT INTO records (root, topic, key, version, ctime_ms, session, data) VALUES (?, ?, ?, ?, ?, ?, ?) "
             "ON CONFLICT (root, topic, key) DO UPDATE "
             "SET version = excluded.version, session = excluded.session, data = excluded.data",
-            (self._root, topic, key, version, self._wall_ms(), session, data),
+            (self._root, table, key, version, self._wall_ms(), session, data),
         )
         return version
 
-    def delete(self, topic: Topic, key: str) -> None:
+    def delete(self, table: Topic, key: str) -> None:
         cursor = self._db.execute(
-            "DELETE FROM records WHERE root = ? AND topic = ? AND key = ?", (self._root, topic, key)
+            "DELETE FROM records WHERE root = ? AND topic = ? AND key = ?", (self._root, table, key)
         )
         if cursor.rowcount:
-            self._changed(topic, key)
+            self._changed(table, key)
 
-    def scan(self, topic: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
         rows = self._db.execute(
             "SELECT key, data, version, ctime_ms, session FROM records "
             "WHERE root = ? AND topic = ? AND key > ? ORDER BY key LIMIT ?",
-            (self._root, topic, after, limit),
+            (self._root, table, after, limit),
         )
         return list(map(_record, rows))
 
-    def keys(self, topic: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
         rows = self._db.execute(
             "SELECT key FROM records WHERE root = ? AND topic = ? AND key > ? AND key < ? ORDER BY key LIMIT ?",
-            (self._root, topic, after, before, -1 if limit is None else limit),
+            (self._root, table, after, before, -1 if limit is None else limit),
         )
         return [key for (key,) in rows]
 
-    def clear(self, topic: Topic) -> None:
-        for key in self.keys(topic):
-            self.delete(topic, key)
+    def clear(self, table: Topic) -> None:
+        for key in self.keys(table):
+            self.delete(table, key)
 
-    def revision(self, topic: Topic) -> Version:
+    def revision(self, table: Topic) -> Version:
         row = self._db.execute(
-            "SELECT revision FROM topics WHERE root = ? AND topic = ?", (self._root, topic)
+            "SELECT revision FROM topics WHERE root = ? AND topic = ?", (self._root, table)
         ).fetchone()
         return int(row[0]) if row is not None else 0
 
@@ -557,9 +557,9 @@ class _SqliteTransaction(Transaction):
     def _is_live(self, session: int) -> bool:
         return self._db.execute("SELECT 1 FROM sessions WHERE id = ?", (session,)).fetchone() is not None
 
-    def _changed(self, topic: Topic, key: str) -> Version:
-        self.changes.append((topic, key))
-        return record_change(self._db, self._root, topic, key, self._wall_ms())
+    def _changed(self, table: Topic, key: str) -> Version:
+        self.changes.append((table, key))
+        return record_change(self._db, self._root, table, key, self._wall_ms())
 
 
 def _record(row: tuple[Any, ...]) -> Record:

@@ -28,7 +28,7 @@ from typing import Protocol
 from ..errors import ConfigurationError, NoSuchRecord, RecordExists, RecordTooLarge
 from .versions import ANY, Version
 
-MOST_PARTS = 99
+MAX_DEPTH = 99
 """The most components in a path."""
 
 _REFUSED = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]")
@@ -225,7 +225,7 @@ def parent_of(path: str) -> str:
 def check_path(path: str) -> str:
     """Return `path`, or raise `ConfigurationError` if it is not a valid record path."""
     parts = path.split("/")[1:]
-    good = path.startswith("/") and len(parts) <= MOST_PARTS
+    good = path.startswith("/") and len(parts) <= MAX_DEPTH
     if not good or any(part in ("", ".", "..") for part in parts) or not _is_writable(path):
         raise ConfigurationError(f"{path!r} is not a valid record path: start with / and use no empty, . or .. parts")
     return path
@@ -236,7 +236,7 @@ def _is_writable(path: str) -> bool:
     return _REFUSED.search(path) is None
 
 
-def would_leave(operations: Sequence[Operation]) -> dict[str, bytes | None]:
+def final_state(operations: Sequence[Operation]) -> dict[str, bytes | None]:
     """Return the data that a transaction leaves at each path that it changes, with None for a deleted record."""
     left: dict[str, bytes | None] = {}
     for operation in operations:
@@ -252,7 +252,7 @@ def recognised(operations: Sequence[Operation], found: Mapping[str, Node | None]
 
     `found` must have every path that the transaction changes. One that only deletes always gives None.
     """
-    left = would_leave(operations)
+    left = final_state(operations)
     written: dict[str, Version] = {}
     for path, data in left.items():
         node = found[path]
@@ -265,4 +265,4 @@ def recognised(operations: Sequence[Operation], found: Mapping[str, Node | None]
 
 def leaves_a_record(operations: Sequence[Operation]) -> bool:
     """Return whether a transaction writes a record, by which a retry can detect that it was applied."""
-    return any(data is not None for data in would_leave(operations).values())
+    return any(data is not None for data in final_state(operations).values())

@@ -26,7 +26,7 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, LedgerLayout, Mode
 from bookkeeper.metadata.records.store import Topic, Transaction
-from bookkeeper.metadata.sqlite import TOGETHER, SqliteDriver, SqliteStore
+from bookkeeper.metadata.sqlite import MAX_BATCH, SqliteDriver, SqliteStore
 from bookkeeper.metadata.sqlite_file import LARGEST_RECORD, Call, SqliteFile
 from bookkeeper.metadata.uri import parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
@@ -341,11 +341,11 @@ async def test_what_is_asked_for_while_the_thread_is_busy_shares_a_commit(
     monkeypatch.setattr(SqliteFile, "run", counted)
     first = asyncio.create_task(driver.ledgers.create(0, ledger(0)))
     await until(entered.is_set)
-    others = [asyncio.create_task(driver.ledgers.create(1 + i, ledger(1 + i))) for i in range(TOGETHER + 10)]
+    others = [asyncio.create_task(driver.ledgers.create(1 + i, ledger(1 + i))) for i in range(MAX_BATCH + 10)]
     await asyncio.sleep(0)  # handed to the thread
     go_on.set()
     created = await asyncio.gather(first, *others)
-    assert together == [1, TOGETHER, 10]
+    assert together == [1, MAX_BATCH, 10]
     versions = [each.version for each in created]
     assert versions == sorted(set(versions))
     assert (await driver.ledgers.read(5)).version == versions[5]

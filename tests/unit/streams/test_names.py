@@ -17,9 +17,9 @@ from bookkeeper.metadata.tree import (
     TransactionLimits,
     Write,
     check_path,
+    final_state,
     leaves_a_record,
     recognised,
-    would_leave,
 )
 from bookkeeper.streams.names.address import parse_namespace
 from bookkeeper.streams.names.members import Identity, identity, in_order, member_prefix, sequence_number
@@ -189,7 +189,7 @@ def test_a_transaction_is_recognised_by_all_its_effects(
     changes: list[Create | Write | Delete | Check], stored: dict[str, bytes]
 ) -> None:
     found = {path: Node(stored[path], 5, 5) if path in stored else None for path in PATHS}
-    left = would_leave(changes)
+    left = final_state(changes)
     same = all(stored.get(path) == data for path, data in left.items())
     written = recognised(changes, found)
     assert (written is not None) == (same and leaves_a_record(changes))

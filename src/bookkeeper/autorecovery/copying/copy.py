@@ -28,7 +28,7 @@ from ..stats import WorkerStats
 from .pace import Pace
 from .sources import Sources
 
-MOST_ENTRIES = 256
+MAX_SINGLE_READS = 256
 """The most entries in a batch of single reads. Later entries may be larger than the estimate."""
 
 BATCH_ENTRIES = 1024
@@ -49,7 +49,7 @@ class Progress:
 
 
 @dataclass(slots=True)
-class Stretch:
+class Batch:
     """A batch of entries to copy, and which of them each target bookie needs."""
 
     needed: Mapping[BookieId, Sequence[int]]
@@ -68,7 +68,7 @@ class Copier:
         replicas: Replicas,
         master_key: bytes,
         pace: Pace,
-        first_stretch: int,
+        first_batch: int,
         stats: WorkerStats,
         space: Space | None = None,
     ) -> None:
@@ -77,7 +77,7 @@ class Copier:
         self._replicas = replicas
         self._master_key = master_key
         self._pace = pace
-        self._first_stretch = first_stretch
+        self._first_batch = first_batch
         self._stats = stats
         self._space = space
         self.progress = Progress()
@@ -98,10 +98,10 @@ class Copier:
         tasks = TaskScope(self._context.runtime, "copier", lambda *_: None)  # the caller reports the failure
         writing: asyncio.Task[None] | None = None
         try:
-            async for stretch in self._stretches(fragment, chosen, avoided, only):
+            async for batch in self._batches(fragment, chosen, avoided, only):
                 if writing is not None:
                     await writing
-                writing = tasks.spawn(self._write(targets, stretch), name="copies")
+                writing = tasks.spawn(self._write(targets, batch), name="copies")
             if writing is not None:
                 await writing
         finally:
@@ -112,13 +112,13 @@ class Copier:
         """Read entries without copying them. Raises `ReadError` for one that has no readable copy."""
         await self._read(Sources(self._context, self._replicas, fragment, avoided), entry_ids)
 
-    async def _stretches(
+    async def _batches(
         self,
         fragment: Fragment,
         chosen: Mapping[int, BookieId],
         avoided: Sequence[BookieId],
         only: Container[int] | None,
-    ) -> AsyncIterator[Stretch]:
+    ) -> AsyncIterator[Batch]:
         """Read the entries of a fragment that the target bookies need, in throttled batches."""
         sources = Sources(self._context, self._replicas, fragment, avoided)
         at = fragment.first
@@ -141,12 +141,12 @@ class Copier:
                 written = sum(len(entries[entry]) for wanted in needed.values() for entry in wanted)
                 await self._pace.spend(max(sum(sizes), written))  # several targets may need the same entries
             if needed:
-                yield Stretch(needed, entries, seconds)
+                yield Batch(needed, entries, seconds)
 
     def _next_count(self) -> int:
         if not self.progress.entries:
-            return min(self._first_stretch, MOST_ENTRIES)
-        return max(1, min(MOST_ENTRIES, self._pace.piece // self.progress.entry_size))
+            return min(self._first_batch, MAX_SINGLE_READS)
+        return max(1, min(MAX_SINGLE_READS, self._pace.piece // self.progress.entry_size))
 
     async def _read(self, sources: Sources, entry_ids: Sequence[int]) -> dict[int, bytes]:
         try:
@@ -155,16 +155,16 @@ class Copier:
             self._stats.NUM_ENTRIES_UNABLE_TO_READ_FOR_REPLICATION += 1
             raise
 
-    async def _write(self, targets: _Targets, stretch: Stretch) -> None:
-        by_bookie = {bookie: [len(stretch.entries[i]) for i in wanted] for bookie, wanted in stretch.needed.items()}
+    async def _write(self, targets: _Targets, batch: Batch) -> None:
+        by_bookie = {bookie: [len(batch.entries[i]) for i in wanted] for bookie, wanted in batch.needed.items()}
         if self._space is not None:
             await self._space.take({bookie: sum(each) for bookie, each in by_bookie.items()})
         started = self._context.runtime.now()
-        await targets.write(stretch)
+        await targets.write(batch)
         sizes = [size for each in by_bookie.values() for size in each]
         seconds = self._context.runtime.now() - started
         self._stats.written(sizes, seconds)
-        self._pace.took(stretch.read_seconds + seconds)
+        self._pace.took(batch.read_seconds + seconds)
 
 
 class _Targets:
@@ -176,19 +176,19 @@ class _Targets:
         self._version = context.bookies.add_version(WriteFlag.NONE)
         self._encoder = AddEncoder(self._version, master_key, None, RECOVERY_FLAGS)
         self._channels: dict[BookieId, AddChannel] = {}
-        self._unanswered: dict[BookieId, set[int]] = {}
+        self._pending: dict[BookieId, set[int]] = {}
         self._done: asyncio.Future[None] | None = None
 
-    async def write(self, stretch: Stretch) -> None:
+    async def write(self, batch: Batch) -> None:
         """Send the entries, and wait until each is acknowledged by every bookie that needs it.
 
         Raises the `BKError` of the first bookie that fails.
         """
-        assert self._done is None or self._done.done(), "one stretch at a time"
-        self._unanswered = {bookie: set(wanted) for bookie, wanted in stretch.needed.items()}
+        assert self._done is None or self._done.done(), "one batch at a time"
+        self._pending = {bookie: set(wanted) for bookie, wanted in batch.needed.items()}
         self._done = asyncio.get_running_loop().create_future()
-        for bookie, wanted in stretch.needed.items():
-            frames = [self._encoder.encode_packaged(self._ledger_id, entry, stretch.entries[entry]) for entry in wanted]
+        for bookie, wanted in batch.needed.items():
+            frames = [self._encoder.encode_packaged(self._ledger_id, entry, batch.entries[entry]) for entry in wanted]
             self._channel(bookie).send(b"".join(frames), len(wanted))
         await self._done
 
@@ -209,11 +209,11 @@ class _Targets:
             entry_id, code = failed[0]
             self._fail(from_code(code, f"{bookie} rejected the copy", ledger_id=self._ledger_id, entry_id=entry_id))
             return
-        unanswered = self._unanswered.get(bookie, set())
-        unanswered.difference_update(acked)
-        if not unanswered:
-            self._unanswered.pop(bookie, None)
-        if not self._unanswered and self._done is not None and not self._done.done():
+        pending = self._pending.get(bookie, set())
+        pending.difference_update(acked)
+        if not pending:
+            self._pending.pop(bookie, None)
+        if not self._pending and self._done is not None and not self._done.done():
             self._done.set_result(None)
 
     def on_channel_lost(self, _bookie: BookieId, error: BKError) -> None:

@@ -15,11 +15,11 @@ LARGE_PIECE = 1 << 20
 PIECES_A_SECOND = 16
 """With a byte rate, pieces are small enough for this many per second, so that none is a burst."""
 
-FIRST_GUESS = 0.01
+INITIAL_PIECE_SECONDS = 0.01
 """The initial estimate of a piece's duration, in seconds."""
-NEWEST = 0.1
+SMOOTHING = 0.1
 """The weight of the latest piece in the moving average of durations."""
-LONGEST = 0.5
+MAX_PIECE_SECONDS = 0.5
 """The cap on a piece's duration, in seconds. A longer one waited for a dead bookie or a paused process, which must not
 stall repair for minutes."""
 
@@ -37,8 +37,8 @@ class Pace:
         """Change the byte rate and the time share. Running copies follow the new limits."""
         self._bytes.rate, self._pieces.rate = bytes_per_second, 0
         self._share = time_share if bytes_per_second <= 0 else 1.0
-        self._average = FIRST_GUESS
-        self.took(FIRST_GUESS)
+        self._average = INITIAL_PIECE_SECONDS
+        self.took(INITIAL_PIECE_SECONDS)
 
     @property
     def piece(self) -> int:
@@ -57,5 +57,5 @@ class Pace:
     def took(self, seconds: float) -> None:
         """Record how long a batch took to read and write, and adjust the pauses to keep the time share."""
         if self._share < 1:
-            self._average += NEWEST * (min(seconds, LONGEST) - self._average)
+            self._average += SMOOTHING * (min(seconds, MAX_PIECE_SECONDS) - self._average)
             self._pieces.rate = self._share / max(self._average, 1e-6)

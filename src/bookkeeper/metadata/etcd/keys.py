@@ -46,7 +46,7 @@ class Keys:
 
     def __init__(self, scope: str) -> None:
         self.scope = scope.encode()
-        self._prefixes = {topic: self.below(prefix) for topic, prefix in _PREFIXES.items()}
+        self._prefixes = {table: self.below(prefix) for table, prefix in _PREFIXES.items()}
         self.instance_id = self.encode(Topic.CLUSTER, INSTANCE_ID)
         self.markers = (self.scope, *map(self.below, _MARKERS))
         """The empty keys that Java expects in an initialised cluster."""
@@ -54,50 +54,50 @@ class Keys:
     def below(self, name: str) -> bytes:
         return b"%s/%s" % (self.scope, name.encode())
 
-    def encode(self, topic: Topic, key: str) -> bytes:
-        if topic in _BY_LEDGER:
-            return b"%s%04x-%012x" % (self._prefixes[topic], *divmod(int(key), 1 << 48))
-        return self._prefixes[topic] + (_RENAMED.get(key, key) if topic is Topic.CLUSTER else key).encode()
+    def encode(self, table: Topic, key: str) -> bytes:
+        if table in _BY_LEDGER:
+            return b"%s%04x-%012x" % (self._prefixes[table], *divmod(int(key), 1 << 48))
+        return self._prefixes[table] + (_RENAMED.get(key, key) if table is Topic.CLUSTER else key).encode()
 
-    def decode(self, topic: Topic, stored: bytes) -> str:
+    def decode(self, table: Topic, stored: bytes) -> str:
         """Convert an etcd key to its record's key. Raises `CorruptMetadata` for a foreign key."""
-        name = stored[len(self._prefixes[topic]) :]
+        name = stored[len(self._prefixes[table]) :]
         try:
-            key = ledger_key(int(name.replace(b"-", b""), 16)) if topic in _BY_LEDGER else name.decode()
-            if self.encode(topic, key) == stored:
+            key = ledger_key(int(name.replace(b"-", b""), 16)) if table in _BY_LEDGER else name.decode()
+            if self.encode(table, key) == stored:
                 return key
         except ValueError:
             pass
         raise CorruptMetadata(f"etcd key {stored!r} does not belong to BookKeeper; move it out of the cluster's scope")
 
-    def span(self, topic: Topic, after: str = "", before: str = END) -> Span:
-        assert topic is not Topic.CLUSTER, "these keys are not adjacent"
-        start, end = prefixed(self._prefixes[topic])
-        return self.encode(topic, after) + b"\0" if after else start, (
-            end if before == END else self.encode(topic, before)
+    def span(self, table: Topic, after: str = "", before: str = END) -> Span:
+        assert table is not Topic.CLUSTER, "these keys are not adjacent"
+        start, end = prefixed(self._prefixes[table])
+        return self.encode(table, after) + b"\0" if after else start, (
+            end if before == END else self.encode(table, before)
         )
 
     def ledger_prefixes(self) -> list[bytes]:
         """Return the key prefixes of the tables whose keys end in a ledger id."""
-        return [self._prefixes[topic] for topic in _BY_LEDGER]
+        return [self._prefixes[table] for table in _BY_LEDGER]
 
-    def all_of(self, topic: Topic) -> list[Span]:
+    def all_of(self, table: Topic) -> list[Span]:
         """Return the key ranges to delete for clearing a table. They never span the scope, which may contain
         another."""
-        if topic is not Topic.CLUSTER:
-            return [self.span(topic)]
-        values = [self.encode(topic, key) for key in (INSTANCE_ID, LAYOUT, HEALTH_CHECK_DISABLED)]
+        if table is not Topic.CLUSTER:
+            return [self.span(table)]
+        values = [self.encode(table, key) for key in (INSTANCE_ID, LAYOUT, HEALTH_CHECK_DISABLED)]
         directories = map(self.below, ("buckets/", "idgen/", "removals/", "underreplication/"))
         return [*map(single, (*values, *self.markers)), *map(prefixed, directories)]
 
-    def watched(self, topic: Topic, key: str | None) -> list[Span]:
+    def watched(self, table: Topic, key: str | None) -> list[Span]:
         """Return the key ranges to watch for a subscription. A child counter stands for the children and their
         parent."""
         if key is None:
-            return [self.span(topic)]
-        stored = self.encode(topic, key)
+            return [self.span(table)]
+        stored = self.encode(table, key)
         if self.is_counter(stored):
-            return [prefixed(stored), single(self.encode(topic, record_key(key[2:-1])))]
+            return [prefixed(stored), single(self.encode(table, record_key(key[2:-1])))]
         return [single(stored)]
 
     def in_tree(self, stored: bytes) -> bool:

@@ -85,7 +85,7 @@ class EtcdStore(RecordStore):
         self._tasks = TaskScope(runtime, "etcd")
         self._queues = {False: _Queue(), True: _Queue()}
         self._watches = Watches(connection, layout, runtime, lambda changes: self.on_changes(changes))
-        self._topic_revisions: dict[Topic, tuple[tuple[int, int], int]] = {}
+        self._table_revisions: dict[Topic, tuple[tuple[int, int], int]] = {}
         self._windows = [IdWindows(prefix) for prefix in layout.ledger_prefixes()]
         self._fence = self._new_fence()
         self._committing = False
@@ -106,8 +106,8 @@ class EtcdStore(RecordStore):
                 queue.calls.pop().fail(ServiceUnavailable("the metadata driver is closed"))
         await self.connection.close()
 
-    def set_interest(self, topic: Topic, key: str | None, wanted: bool) -> None:
-        self._watches.update((topic, key), wanted)
+    def set_interest(self, table: Topic, key: str | None, wanted: bool) -> None:
+        self._watches.update((table, key), wanted)
 
     # --- sessions ---
 
@@ -166,7 +166,7 @@ class EtcdStore(RecordStore):
     async def _run_batch(self, batch: list[_Call]) -> list[_Call]:
         """Run a batch of transactions on one snapshot and commit it. Returns those deferred to the next batch."""
         await self._settle()
-        snapshot = Snapshot(self._topic_revisions)
+        snapshot = Snapshot(self._table_revisions)
         for call in batch:  # a dry run, to learn what to read first
             with suppress(Exception):
                 call.transaction(SnapshotTransaction(self.layout, snapshot, {}))

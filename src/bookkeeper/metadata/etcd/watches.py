@@ -84,12 +84,12 @@ class Watches:
         raise ConnectionError("the watch stream has ended")
 
     def _changes(self, interest: Interest, response: Any) -> Changes:
-        topic, key = interest
+        table, key = interest
         if interest not in _ALWAYS:
-            return [(topic, key or "")]
+            return [(table, key or "")]
         if response.created:
             return None
-        return [(topic, self._layout.decode(topic, event.kv.key)) for event in response.events]
+        return [(table, self._layout.decode(table, event.kv.key)) for event in response.events]
 
     async def _send(self, stream: Stream[Any, Any], active: dict[int, Interest]) -> None:
         ids: dict[Interest, list[int]] = {}

@@ -18,11 +18,11 @@ from ...errors import (
 from ...types import BookieId
 from ..api import ANY, BookieServiceInfo, Mode, Unsubscribe, Version, Versioned
 from ..formats.service_info import encode_service_info, parse_service_info
-from .session import Holding
+from .session import EphemeralRecord
 from .store import Changes, Record, Topic, Transaction
 from .store_client import INSTANCE_ID, StoreClient
 
-_TOPICS = {Mode.WRITABLE: Topic.AVAILABLE, Mode.READ_ONLY: Topic.READ_ONLY}
+_TABLES = {Mode.WRITABLE: Topic.AVAILABLE, Mode.READ_ONLY: Topic.READ_ONLY}
 
 
 class Registration:
@@ -31,7 +31,7 @@ class Registration:
     def __init__(self, link: StoreClient) -> None:
         self._link = link
         self._instance: Record | None = None  # the instance id at the last registration
-        self._claimed: dict[tuple[Topic, str], Holding] = {}
+        self._claimed: dict[tuple[Topic, str], EphemeralRecord] = {}
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
         """Register a bookie, waiting up to a session timeout for its earlier session to end.
@@ -53,13 +53,13 @@ class Registration:
             if not self._claimed and not self._link.hub.closed:
                 self._link.spawn(self._follow_instance(), "follow-instance")
             self._instance = instance
-            self._claimed[_TOPICS[mode], bookie_id] = Holding(_TOPICS[mode], bookie_id, session)
+            self._claimed[_TABLES[mode], bookie_id] = EphemeralRecord(_TABLES[mode], bookie_id, session)
             return True
 
-        topics = tuple((topic, bookie_id) for topic in _TOPICS.values())
+        tables = tuple((table, bookie_id) for table in _TABLES.values())
         try:
             async with asyncio.timeout(self._link.session.timeout + self._link.store.expiry_delay):
-                await self._link.until("registration.register", topics, attempt)
+                await self._link.until("registration.register", tables, attempt)
         except TimeoutError:
             if not taken:
                 raise ServiceUnavailable(f"bookie {bookie_id} could not be registered in time") from None
@@ -71,21 +71,21 @@ class Registration:
         """Withdraw the registrations when the instance id changes, so that another cluster's clients do not use
         them."""
 
-        def look(tx: Transaction) -> tuple[Version, Record | None]:
+        def read(tx: Transaction) -> tuple[Version, Record | None]:
             record = tx.get(Topic.CLUSTER, INSTANCE_ID)
             return (ANY if record is None else record.version), record
 
-        changes = self._link.follow("registration.instance", Topic.CLUSTER, INSTANCE_ID, look, any_cluster=True)
+        changes = self._link.follow("registration.instance", Topic.CLUSTER, INSTANCE_ID, read, any_cluster=True)
         async with aclosing(changes):
             async for _, found in changes:
                 if found != self._instance:
                     await self._withdraw(list(self._claimed.values()))
                     self._link.session.registration_lost()
 
-    async def _withdraw(self, claimed: list[Holding]) -> None:
+    async def _withdraw(self, claimed: list[EphemeralRecord]) -> None:
         def remove(tx: Transaction) -> None:
-            for holding in claimed:
-                holding.remove(tx)
+            for ephemeral in claimed:
+                ephemeral.remove(tx)
 
         while not self._link.hub.closed:
             try:
@@ -95,15 +95,15 @@ class Registration:
         return None
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
-        topic = _TOPICS[mode]
-        await self._link.change("registration.unregister", lambda tx: tx.delete(topic, bookie_id))
+        table = _TABLES[mode]
+        await self._link.change("registration.unregister", lambda tx: tx.delete(table, bookie_id))
 
     async def is_registered(self, bookie_id: BookieId) -> bool:
 
-        def look(tx: Transaction) -> bool:
-            return any(tx.get(topic, bookie_id) is not None for topic in _TOPICS.values())
+        def read(tx: Transaction) -> bool:
+            return any(tx.get(table, bookie_id) is not None for table in _TABLES.values())
 
-        return await self._link.read("registration.is_registered", look)
+        return await self._link.read("registration.is_registered", read)
 
     def on_registration_lost(self, callback: Callable[[], None]) -> Unsubscribe:
         return self._link.session.on_registration_lost(callback)
@@ -111,12 +111,12 @@ class Registration:
 
 def _register(tx: Transaction, bookie_id: BookieId, mode: Mode, data: bytes, session: int) -> bool:
     """Store a bookie's registration within a transaction. Returns False if another session holds the id."""
-    held = [tx.get(topic, bookie_id) for topic in _TOPICS.values()]
+    held = [tx.get(table, bookie_id) for table in _TABLES.values()]
     if any(record is not None and record.session != session for record in held):
         return False
-    topic = _TOPICS[mode]
-    if tx.get(topic, bookie_id) is None:
-        tx.put(topic, bookie_id, data, session=session)
+    table = _TABLES[mode]
+    if tx.get(table, bookie_id) is None:
+        tx.put(table, bookie_id, data, session=session)
     if mode is Mode.READ_ONLY:
         tx.delete(Topic.AVAILABLE, bookie_id)
     return True
@@ -133,7 +133,7 @@ class Discovery:
         link.hub.listen(self._forget_changed)
 
     async def list(self, mode: Mode) -> Versioned[frozenset[BookieId]]:
-        return _versioned(await self._link.read("discovery.list", lambda tx: _listed(tx, _TOPICS[mode])))
+        return _versioned(await self._link.read("discovery.list", lambda tx: _listed(tx, _TABLES[mode])))
 
     async def list_all(self) -> Versioned[frozenset[BookieId]]:
         return _versioned(await self._link.read("discovery.list_all", lambda tx: _listed(tx, Topic.COOKIES)))
@@ -156,9 +156,9 @@ class Discovery:
         return info
 
     async def watch(self, mode: Mode) -> AsyncGenerator[Versioned[frozenset[BookieId]], None]:
-        topic = _TOPICS[mode]
+        table = _TABLES[mode]
         async with aclosing(
-            self._link.follow("discovery.watch", topic, None, lambda tx: _list(tx, topic))
+            self._link.follow("discovery.watch", table, None, lambda tx: _list(tx, table))
         ) as following:
             async for found in following:
                 yield _versioned(found)
@@ -168,21 +168,21 @@ class Discovery:
             self._known.clear()
             self._epoch += 1
             return
-        for topic, key in changes:
-            if topic in (Topic.AVAILABLE, Topic.READ_ONLY):
+        for table, key in changes:
+            if table in (Topic.AVAILABLE, Topic.READ_ONLY):
                 self._known.pop(key, None)
                 self._epoch += 1
 
 
-def _listed(tx: Transaction, topic: Topic) -> tuple[Version, list[str]]:
+def _listed(tx: Transaction, table: Topic) -> tuple[Version, list[str]]:
     """Return a table's revision and keys. Raises `NotInitialized` if there is no cluster."""
     if tx.get(Topic.CLUSTER, INSTANCE_ID) is None:
         raise NotInitialized("there is no cluster at this address: `bookkeeper shell initnewcluster` makes one")
-    return _list(tx, topic)
+    return _list(tx, table)
 
 
-def _list(tx: Transaction, topic: Topic) -> tuple[Version, list[str]]:
-    return tx.revision(topic), tx.keys(topic)
+def _list(tx: Transaction, table: Topic) -> tuple[Version, list[str]]:
+    return tx.revision(table), tx.keys(table)
 
 
 def _versioned(found: tuple[Version, list[str]]) -> Versioned[frozenset[BookieId]]:

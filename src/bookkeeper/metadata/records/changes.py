@@ -77,8 +77,8 @@ class ChangeHub:
 
     def wake(self, change: Change) -> None:
         """Wake the subscribers of a changed record and those of its table."""
-        topic, key = change
-        for wanted in ((topic, key), (topic, None)):
+        table, key = change
+        for wanted in ((table, key), (table, None)):
             for subscription in self._subscriptions.get(wanted, ()):
                 subscription.event.set()
 

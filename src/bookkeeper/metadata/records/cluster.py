@@ -100,8 +100,8 @@ class Admin:
         instance_id = self._link.runtime.uuid().encode()
 
         def format_(tx: Transaction) -> None:
-            for topic in (Topic.LEDGERS, Topic.COOKIES, Topic.MARKS, Topic.LOCKS):
-                tx.clear(topic)
+            for table in (Topic.LEDGERS, Topic.COOKIES, Topic.MARKS, Topic.LOCKS):
+                tx.clear(table)
             tx.delete(Topic.CLUSTER, ID_COUNTER)
             tx.put(Topic.CLUSTER, INSTANCE_ID, instance_id)
             tx.put(Topic.CLUSTER, LAYOUT, self._layout)
@@ -114,8 +114,8 @@ class Admin:
         def nuke(tx: Transaction) -> bool:
             if tx.keys(Topic.AVAILABLE) or tx.keys(Topic.READ_ONLY):
                 return False
-            for topic in Topic:
-                tx.clear(topic)
+            for table in Topic:
+                tx.clear(table)
             return True
 
         return await self._replace("admin.nuke", nuke)

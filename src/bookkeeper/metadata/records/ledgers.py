@@ -107,11 +107,11 @@ class Ledgers:
         """Yield a ledger's metadata and its updates, skipping corrupt ones. If it is absent, yield None and stop."""
         key = ledger_key(ledger_id)
 
-        def look(tx: Transaction) -> tuple[Version, Record | None]:
+        def read(tx: Transaction) -> tuple[Version, Record | None]:
             record = tx.get(Topic.LEDGERS, key)
             return (record.version if record is not None else ANY), record
 
-        async with aclosing(self._link.follow("ledgers.watch", Topic.LEDGERS, key, look)) as following:
+        async with aclosing(self._link.follow("ledgers.watch", Topic.LEDGERS, key, read)) as following:
             async for version, record in following:
                 if record is None:
                     yield None

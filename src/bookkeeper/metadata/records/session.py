@@ -30,11 +30,11 @@ RELEASE_BATCH = 50
 """Abandoned records removed in one transaction."""
 
 
-class Holding:
+class EphemeralRecord:
     """An ephemeral record that the driver's session owns, such as a lock or a vote."""
 
-    def __init__(self, topic: Topic, key: str, session: int) -> None:
-        self.topic = topic
+    def __init__(self, table: Topic, key: str, session: int) -> None:
+        self.table = table
         self.key = key
         self.session = session
         self.lost = asyncio.Event()
@@ -42,13 +42,13 @@ class Holding:
 
     def is_ours(self, tx: Transaction) -> bool:
         """Return whether the record still exists and belongs to the session that created it."""
-        record = tx.get(self.topic, self.key)
+        record = tx.get(self.table, self.key)
         return record is not None and record.session == self.session
 
     def remove(self, tx: Transaction) -> None:
         """Delete the record if this session still owns it."""
         if self.is_ours(tx):
-            tx.delete(self.topic, self.key)
+            tx.delete(self.table, self.key)
 
 
 class SessionKeeper:
@@ -67,10 +67,10 @@ class SessionKeeper:
         """Set to renew at once."""
         self._suspended = False
         self._expiry: TimerHandle | None = None
-        self._holdings: dict[Holding, None] = {}
-        self._unwanted: list[Holding] = []
+        self._ephemerals: dict[EphemeralRecord, None] = {}
+        self._abandoned: list[EphemeralRecord] = []
         """Given up, or flagged lost by our own clock: to be removed if the session has survived."""
-        self.taking = asyncio.Lock()
+        self.creating = asyncio.Lock()
         """Held while an ephemeral record is created or cleaned up. Otherwise the leftover of an attempt without a
         response could be confused with a record that another call created."""
         self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
@@ -86,9 +86,9 @@ class SessionKeeper:
         self._cancel_expiry()
         session, self._current = self._current, 0
         self._started.set()  # no task waits for a session any more
-        for holding in list(self._holdings):
-            holding.lost.set()
-        self._holdings.clear()
+        for ephemeral in list(self._ephemerals):
+            ephemeral.lost.set()
+        self._ephemerals.clear()
         if session:
             try:
                 async with asyncio.timeout(self.timeout):
@@ -112,22 +112,22 @@ class SessionKeeper:
         """The current session id, or 0 without a session."""
         return self._current
 
-    def hold(self, holding: Holding) -> None:
+    def hold(self, ephemeral: EphemeralRecord) -> None:
         """Track an ephemeral record, to flag it when the session is lost. Raises `SessionLost` if it already is."""
-        if holding.session != self._current:
-            holding.lost.set()
+        if ephemeral.session != self._current:
+            ephemeral.lost.set()
             raise SessionLost("the session ended while the record was created")
-        self._holdings[holding] = None
+        self._ephemerals[ephemeral] = None
 
-    def drop(self, holding: Holding) -> None:
-        self._holdings.pop(holding, None)
+    def drop(self, ephemeral: EphemeralRecord) -> None:
+        self._ephemerals.pop(ephemeral, None)
 
-    def abandon(self, holding: Holding) -> None:
+    def abandon(self, ephemeral: EphemeralRecord) -> None:
         """Flag an ephemeral record as lost, and delete it in the background once the store can be reached."""
-        self.drop(holding)
-        holding.lost.set()
-        if holding.session == self._current:
-            self._unwanted.append(holding)
+        self.drop(ephemeral)
+        ephemeral.lost.set()
+        if ephemeral.session == self._current:
+            self._abandoned.append(ephemeral)
             self.wake()
 
     def wake(self) -> None:
@@ -174,9 +174,9 @@ class SessionKeeper:
             await self._start()
             return
         self._confirmed(sent)
-        if self._unwanted and not self.taking.locked():
-            async with self.taking:
-                await self._give_up()
+        if self._abandoned and not self.creating.locked():
+            async with self.creating:
+                await self._delete_abandoned()
 
     async def _start(self) -> None:
         sent = self._runtime.now()
@@ -188,35 +188,35 @@ class SessionKeeper:
     def _confirmed(self, sent: float) -> None:
         self._cancel_expiry()
         left = max(0.0, sent + self.timeout - self._runtime.now())
-        self._expiry = self._runtime.call_later(left, self._doubt)
+        self._expiry = self._runtime.call_later(left, self._on_deadline)
         if self._suspended:
             self._suspended = False
-            self._tell(SessionEvent.CONNECTED)
+            self._notify(SessionEvent.CONNECTED)
 
     def _set_suspended(self, reason: str) -> None:
         if not self._suspended:
             log.warning("the metadata store is not responding: %s", reason)
             self._suspended = True
             if self._current:
-                self._tell(SessionEvent.SUSPENDED)
+                self._notify(SessionEvent.SUSPENDED)
 
-    def _doubt(self) -> None:
-        for holding in list(self._holdings):
-            holding.lost.set()
-            self._unwanted.append(holding)
-        self._holdings.clear()
+    def _on_deadline(self) -> None:
+        for ephemeral in list(self._ephemerals):
+            ephemeral.lost.set()
+            self._abandoned.append(ephemeral)
+        self._ephemerals.clear()
 
-    async def _give_up(self) -> None:
-        held = {(holding.topic, holding.key) for holding in self._holdings}
-        count = min(len(self._unwanted), RELEASE_BATCH)
-        unwanted = [holding for holding in self._unwanted[:count] if (holding.topic, holding.key) not in held]
+    async def _delete_abandoned(self) -> None:
+        held = {(ephemeral.table, ephemeral.key) for ephemeral in self._ephemerals}
+        count = min(len(self._abandoned), RELEASE_BATCH)
+        abandoned = [ephemeral for ephemeral in self._abandoned[:count] if (ephemeral.table, ephemeral.key) not in held]
 
         def remove(tx: Transaction) -> None:
-            for holding in unwanted:
-                holding.remove(tx)
+            for ephemeral in abandoned:
+                ephemeral.remove(tx)
 
         await self._store.run("session.give_up", remove)
-        del self._unwanted[:count]
+        del self._abandoned[:count]
         if count == RELEASE_BATCH:
             self.wake()
 
@@ -225,19 +225,19 @@ class SessionKeeper:
         self._current = 0
         self._started.clear()
         self._cancel_expiry()
-        self._unwanted.clear()
-        holdings = list(self._holdings)
-        self._holdings.clear()
-        self._tell(SessionEvent.LOST)
+        self._abandoned.clear()
+        ephemerals = list(self._ephemerals)
+        self._ephemerals.clear()
+        self._notify(SessionEvent.LOST)
         self.registration_lost()
-        for holding in holdings:
-            holding.lost.set()
+        for ephemeral in ephemerals:
+            ephemeral.lost.set()
 
     def registration_lost(self) -> None:
         for callback in list(self._registration_listeners.values()):
             callback()
 
-    def _tell(self, event: SessionEvent) -> None:
+    def _notify(self, event: SessionEvent) -> None:
         for callback in list(self._listeners.values()):
             callback(event)
 

@@ -19,11 +19,11 @@ from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..identity import ClusterMismatch, ClusterPin
 from .changes import ChangeHub, HubClosed
-from .session import Holding, SessionKeeper
+from .session import EphemeralRecord, SessionKeeper
 from .store import RecordStore, StoreRefused, Topic, Transaction
 
 T = TypeVar("T")
-H = TypeVar("H", bound=Holding)
+H = TypeVar("H", bound=EphemeralRecord)
 V = TypeVar("V")
 """A version, or any other value that changes with the watched state."""
 
@@ -57,7 +57,7 @@ class StoreClient:
         self.pin = ClusterPin()
         self.session = SessionKeeper(store, runtime, timeout=session_timeout)
         self._random = runtime.random("metadata")
-        self._scope = TaskScope(runtime, "metadata-link", on_error=_told_to_the_caller)
+        self._scope = TaskScope(runtime, "metadata-link", on_error=_ignore_error)
 
     def _check_pin(self, tx: Transaction) -> None:
         self.pin.check(instance_of(tx))
@@ -69,10 +69,10 @@ class StoreClient:
 
         return checked
 
-    async def read(self, name: str, look: Callable[[Transaction], T], *, any_cluster: bool = False) -> T:
+    async def read(self, name: str, read: Callable[[Transaction], T], *, any_cluster: bool = False) -> T:
         """Run a read-only transaction, with retries. Raises `ClusterMismatch` unless `any_cluster`."""
-        look = look if any_cluster else self._in_pinned_cluster(look)
-        return await self._attempt(name, lambda _unknown: self.store.run(name, look, write=False), repeat=True)
+        read = read if any_cluster else self._in_pinned_cluster(read)
+        return await self._attempt(name, lambda _unknown: self.store.run(name, read, write=False), repeat=True)
 
     async def change(
         self,
@@ -96,8 +96,8 @@ class StoreClient:
             except (LedgerExists, VersionConflict, RecordRefused) as conflict:
                 if resolve is None or not unknown:
                     raise
-                met, look = conflict, resolve
-            return await self.store.run(name, self._in_pinned_cluster(lambda tx: look(tx, met)), write=False)
+                met, read = conflict, resolve
+            return await self.store.run(name, self._in_pinned_cluster(lambda tx: read(tx, met)), write=False)
 
         try:
             return await self._attempt(name, attempt, repeat=repeat)
@@ -105,7 +105,7 @@ class StoreClient:
             self.session.wake()
             raise
 
-    async def take(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
+    async def acquire(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
         """Run a transaction that creates an ephemeral record, and track the record. Returns None if it created none.
 
         The transaction appends each record to the list before creating it, and checks the list for one that an earlier
@@ -113,50 +113,50 @@ class StoreClient:
         """
         if self.hub.closed:
             raise ServiceUnavailable("the metadata driver is closed")
-        taking = self._scope.spawn(self._take(name, create), name=name)
+        creating = self._scope.spawn(self._acquire(name, create), name=name)
         try:
-            return await asyncio.shield(taking)
+            return await asyncio.shield(creating)
         except asyncio.CancelledError:
-            if taking.cancelled() and not asyncio.current_task().cancelling():  # type: ignore[union-attr]
+            if creating.cancelled() and not asyncio.current_task().cancelling():  # type: ignore[union-attr]
                 raise SessionLost(f"{name}: the metadata driver was closed") from None
-            taking.add_done_callback(self._abandon)
+            creating.add_done_callback(self._abandon)
             raise
 
-    async def _take(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
+    async def _acquire(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
         tried: list[H] = []
-        async with self.session.taking:
+        async with self.session.creating:
             try:
-                holding = await self.change(name, lambda tx: create(tx, tried))
+                ephemeral = await self.change(name, lambda tx: create(tx, tried))
             except BaseException:
                 for left_behind in tried:
                     self.session.abandon(left_behind)
                 raise
-            if holding is not None:
-                self.session.hold(holding)
-            return holding
+            if ephemeral is not None:
+                self.session.hold(ephemeral)
+            return ephemeral
 
-    def _abandon(self, taking: asyncio.Task[H | None]) -> None:
+    def _abandon(self, creating: asyncio.Task[H | None]) -> None:
         """Clean up the ephemeral record of a creation whose caller was cancelled."""
-        if not taking.cancelled() and taking.exception() is None:
-            holding = taking.result()
-            if holding is not None:
-                self.session.abandon(holding)
+        if not creating.cancelled() and creating.exception() is None:
+            ephemeral = creating.result()
+            if ephemeral is not None:
+                self.session.abandon(ephemeral)
 
-    async def give_back(
-        self, name: str, holding: Holding, *, first: Callable[[Transaction], bool] = lambda _: False
+    async def release(
+        self, name: str, ephemeral: EphemeralRecord, *, first: Callable[[Transaction], bool] = lambda _: False
     ) -> bool:
         """Run `first` and delete an ephemeral record in one transaction. Returns the result of `first`."""
 
         def finish(tx: Transaction) -> bool:
             result = first(tx)
-            holding.remove(tx)
+            ephemeral.remove(tx)
             return result
 
-        self.session.drop(holding)
+        self.session.drop(ephemeral)
         try:
             return await self.change(name, finish)
         except BaseException:
-            self.session.abandon(holding)  # so that others need not wait until the session ends
+            self.session.abandon(ephemeral)  # so that others need not wait until the session ends
             raise
 
     def spawn(self, work: Coroutine[object, object, None], name: str) -> None:
@@ -194,9 +194,9 @@ class StoreClient:
     async def follow(
         self,
         name: str,
-        topic: Topic,
+        table: Topic,
         key: str | None,
-        look: Callable[[Transaction], tuple[V, T]],
+        read: Callable[[Transaction], tuple[V, T]],
         *,
         any_cluster: bool = False,
     ) -> AsyncGenerator[tuple[V, T], None]:
@@ -204,15 +204,15 @@ class StoreClient:
 
         Failed reads are retried forever. Ends when the driver is closed.
         """
-        look = look if any_cluster else self._in_pinned_cluster(look)
+        read = read if any_cluster else self._in_pinned_cluster(read)
         seen: V | None = None
         pauses = Pauses(WATCH_BACKOFF)
         try:
-            with self.hub.subscribe((topic, key)) as changes:
+            with self.hub.subscribe((table, key)) as changes:
                 while True:
                     changes.clear()
                     try:
-                        version, value = await self.store.run(name, look, write=False)
+                        version, value = await self.store.run(name, read, write=False)
                     except MetadataError as error:
                         log.warning("%s: %s; trying again", name, error)
                         await asyncio.sleep(pauses.next())
@@ -226,14 +226,14 @@ class StoreClient:
             return
 
     async def until(
-        self, name: str, topics: tuple[tuple[Topic, str | None], ...], poll: Callable[[], Awaitable[T | None]]
+        self, name: str, tables: tuple[tuple[Topic, str | None], ...], poll: Callable[[], Awaitable[T | None]]
     ) -> T:
         """Call `poll` now and after each change in `tables`, and return its first result that is not None.
 
         Raises `SessionLost` if the driver is closed meanwhile.
         """
         try:
-            with self.hub.subscribe(*topics) as changes:
+            with self.hub.subscribe(*tables) as changes:
                 while True:
                     changes.clear()
                     found = await poll()
@@ -244,5 +244,5 @@ class StoreClient:
             raise SessionLost(f"{name}: the metadata driver was closed") from None
 
 
-def _told_to_the_caller(task: str, error: BaseException) -> None:
+def _ignore_error(task: str, error: BaseException) -> None:
     """Ignore a task's error, which the task's caller receives."""

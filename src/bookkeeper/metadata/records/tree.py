@@ -34,12 +34,12 @@ from ..tree import (
     Write,
     Written,
     check_path,
+    final_state,
     leaves_a_record,
     parent_of,
     recognised,
-    would_leave,
 )
-from .session import Holding
+from .session import EphemeralRecord
 from .store import PERMANENT, Changes, Record, Topic, Transaction
 from .store_client import StoreClient
 
@@ -69,16 +69,16 @@ class Tree(RecordTree):
     def __init__(self, link: StoreClient, limits: TransactionLimits) -> None:
         self._link = link
         self.limits = limits
-        link.hub.listen(self._tell_parents)
+        link.hub.listen(self._wake_parents)
 
-    def _tell_parents(self, changes: Changes) -> None:
+    def _wake_parents(self, changes: Changes) -> None:
         """Wake the watches of child listings that these changes affect.
 
         Such a watch subscribes to the child counter, which changes neither when a session expires nor when the parent
         is created.
         """
-        for topic, key in changes or ():
-            if topic == Topic.TREE:
+        for table, key in changes or ():
+            if table == Topic.TREE:
                 path = key[2:]
                 self._link.hub.wake((Topic.TREE, counter_key(parent_of(path))))
                 self._link.hub.wake((Topic.TREE, counter_key(path)))
@@ -101,24 +101,24 @@ class Tree(RecordTree):
     async def watch(self, path: str) -> AsyncGenerator[Node | None, None]:
         check_path(path)
 
-        def look(tx: Transaction) -> tuple[Version, Node | None]:
+        def read(tx: Transaction) -> tuple[Version, Node | None]:
             node = _get(path, tx)
             return (ABSENT if node is None else node.version), node
 
-        async with aclosing(self._link.follow("tree.watch", Topic.TREE, record_key(path), look)) as following:
+        async with aclosing(self._link.follow("tree.watch", Topic.TREE, record_key(path), read)) as following:
             async for _, node in following:
                 yield node
 
     async def watch_children(self, path: str) -> AsyncGenerator[Listing | None, None]:
         _check_directory(path)
 
-        def look(tx: Transaction) -> tuple[tuple[Version, int], Listing | None]:
+        def read(tx: Transaction) -> tuple[tuple[Version, int], Listing | None]:
             listing = _children(path, tx)
             if listing is None:
                 return (ABSENT, ABSENT), None
             return (listing.life, listing.changes), listing
 
-        following = self._link.follow("tree.watch_children", Topic.TREE, counter_key(path), look)
+        following = self._link.follow("tree.watch_children", Topic.TREE, counter_key(path), read)
         async with aclosing(following):
             async for _, listing in following:
                 yield listing
@@ -129,7 +129,7 @@ class Tree(RecordTree):
         self.limits.check(operations)
 
         def resolve(tx: Transaction, conflict: MetadataError) -> Written:
-            paths = list(would_leave(operations))
+            paths = list(final_state(operations))
             written = recognised(operations, dict(zip(paths, _get_many(paths, tx), strict=True)))
             if written is None:
                 raise conflict
@@ -139,28 +139,28 @@ class Tree(RecordTree):
             "tree.commit", partial(_apply, operations), resolve=resolve, repeat=leaves_a_record(operations)
         )
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> RecordMember:
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> RecordEphemeral:
         check_path(directory)
         session = await self._link.session.live()
         prefix = check_path(f"{directory}/{name(session)}")
 
-        def enter(tx: Transaction, tried: list[RecordMember]) -> RecordMember:
+        def enter(tx: Transaction, tried: list[RecordEphemeral]) -> RecordEphemeral:
             for earlier in tried:
                 if earlier.is_ours(tx):
                     return earlier
             if tx.get(Topic.TREE, record_key(directory)) is None:
                 raise NoSuchRecord(f"there is no record {directory}", directory)
-            member = RecordMember(self._link, f"{prefix}{_count(tx, directory, 1):010d}", session)
-            tried.append(member)
-            tx.put(Topic.TREE, member.key, data, session=session)
-            return member
+            node = RecordEphemeral(self._link, f"{prefix}{_count(tx, directory, 1):010d}", session)
+            tried.append(node)
+            tx.put(Topic.TREE, node.key, data, session=session)
+            return node
 
-        member = await self._link.take("tree.enter", enter)
-        assert member is not None
-        return member
+        node = await self._link.acquire("tree.enter", enter)
+        assert node is not None
+        return node
 
 
-class RecordMember(Holding):
+class RecordEphemeral(EphemeralRecord):
     """An ephemeral node in a record store (implements `EphemeralNode`)."""
 
     def __init__(self, link: StoreClient, path: str, session: int) -> None:
@@ -171,7 +171,7 @@ class RecordMember(Holding):
     async def leave(self) -> None:
         if not self.lost.is_set():
             self.lost.set()
-            await self._link.give_back("tree.leave", self)
+            await self._link.release("tree.leave", self)
 
 
 # --- inside a transaction; these touch nothing but their arguments ---

@@ -20,7 +20,7 @@ from ..formats import underreplication as format_
 from ..formats.ledger import serialize
 from ..ledger_metadata import LedgerMetadata
 from .ledgers import check_version, ledger_key
-from .session import Holding
+from .session import EphemeralRecord
 from .store import Record, Topic, Transaction
 from .store_client import StoreClient
 
@@ -35,7 +35,7 @@ POLL_WINDOW = 500
 """Unlocked marks that one poll chooses from. Successive polls move through all marks."""
 
 
-class Lock(Holding):
+class Lock(EphemeralRecord):
     """A held replication lock on a ledger (implements `LedgerLock`)."""
 
     def __init__(
@@ -82,11 +82,11 @@ class Lock(Holding):
             tx.delete(Topic.MARKS, self.key)
             return True
 
-        return await self._link.give_back("underreplication.mark_replicated", self, first=finish)
+        return await self._link.release("underreplication.mark_replicated", self, first=finish)
 
     async def release(self) -> None:
         """Release the lock. Idempotent."""
-        await self._link.give_back("underreplication.release", self)
+        await self._link.release("underreplication.release", self)
 
 
 class Underreplication:
@@ -156,7 +156,7 @@ class Underreplication:
             tx.put(Topic.LOCKS, key, self._owner, session=session)
             return lock
 
-        taken = await self._link.take("underreplication.poll", poll)
+        taken = await self._link.acquire("underreplication.poll", poll)
         self._poll_after = next_after
         return taken
 
@@ -185,7 +185,7 @@ class Underreplication:
             tx.put(Topic.LOCKS, lock.key, self._owner, session=lock.session)
             return lock
 
-        await self._link.take("underreplication.acquire", acquire)
+        await self._link.acquire("underreplication.acquire", acquire)
         return lock
 
     async def is_locked(self, ledger_id: int) -> bool:
@@ -263,11 +263,11 @@ class Underreplication:
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
         """Yield `lostBookieRecoveryDelay` now and after every write, even of an equal value."""
 
-        def look(tx: Transaction) -> tuple[Version, bytes | None]:
+        def read(tx: Transaction) -> tuple[Version, bytes | None]:
             record = tx.get(Topic.CLUSTER, DELAY)
             return (ANY, None) if record is None else (record.version, record.data)
 
-        async with aclosing(self._link.follow("underreplication.watch_delay", Topic.CLUSTER, DELAY, look)) as following:
+        async with aclosing(self._link.follow("underreplication.watch_delay", Topic.CLUSTER, DELAY, read)) as following:
             async for _, data in following:
                 if data is not None:
                     yield format_.parse_delay(data)
@@ -332,7 +332,7 @@ def _open(tx: Transaction) -> None:
         format_.check_layout(record.data)
 
 
-class Elected(Holding):
+class Elected(EphemeralRecord):
     """A vote in the auditor election, which is the leadership while it is the lowest (implements `Leadership`)."""
 
     def __init__(self, link: StoreClient, key: str, session: int) -> None:
@@ -342,7 +342,7 @@ class Elected(Holding):
     async def resign(self) -> None:
         """Give up the leadership. Idempotent."""
         self.lost.set()
-        await self._link.give_back("auditor.resign", self)
+        await self._link.release("auditor.resign", self)
 
 
 class Election:
@@ -357,7 +357,7 @@ class Election:
         while True:
             vote = await self._vote(bookie_id)
             try:
-                if await self._wait_for_turn(vote, format_.encode_vote(bookie_id)):
+                if await self._wait_until_elected(vote, format_.encode_vote(bookie_id)):
                     self._scope.spawn(self._guard(vote), name=f"guard-{bookie_id}")
                     return vote
             except BaseException:
@@ -389,14 +389,14 @@ class Election:
             tx.put(Topic.VOTES, vote.key, data, session=session)
             return vote
 
-        vote_ = await self._link.take("auditor.vote", vote)
+        vote_ = await self._link.acquire("auditor.vote", vote)
         assert vote_ is not None
         return vote_
 
-    async def _wait_for_turn(self, vote: Elected, text: bytes) -> bool:
+    async def _wait_until_elected(self, vote: Elected, text: bytes) -> bool:
         """Wait until the vote is the lowest. Returns False if it is removed first."""
 
-        def look(tx: Transaction) -> bool | None:
+        def read(tx: Transaction) -> bool | None:
             if not vote.is_ours(tx):
                 return False
             if tx.keys(Topic.VOTES, limit=1)[0] != vote.key:
@@ -405,7 +405,7 @@ class Election:
             return True
 
         async def attempt() -> bool | None:
-            return await self._link.change("auditor.look", look)
+            return await self._link.change("auditor.look", read)
 
         elected = await self._link.until("auditor.campaign", ((Topic.VOTES, None),), attempt)
         if not elected:
@@ -415,11 +415,11 @@ class Election:
     async def _guard(self, vote: Elected) -> None:
         """Watch the auditor's vote, and flag its leadership as lost once the vote is deleted."""
 
-        def look(tx: Transaction) -> tuple[Version, bool]:
+        def read(tx: Transaction) -> tuple[Version, bool]:
             mine = vote.is_ours(tx)
             return int(mine), mine
 
-        async with aclosing(self._link.follow("auditor.guard", Topic.VOTES, vote.key, look)) as following:
+        async with aclosing(self._link.follow("auditor.guard", Topic.VOTES, vote.key, read)) as following:
             async for _, mine in following:
                 if not mine:
                     self._link.session.drop(vote)

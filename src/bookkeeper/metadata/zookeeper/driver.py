@@ -23,10 +23,10 @@ from .admin import ZooKeeperAdmin, ZooKeeperFlags
 from .cookies import ZooKeeperCookies
 from .credentials import Credentials
 from .discovery import AddressCache, ZooKeeperDirectory
+from .ephemerals import Ephemerals
 from .ids import ZooKeeperLedgerIds
 from .layout import ZooKeeperLayout
 from .ledgers import ZooKeeperLedgers
-from .members import Members
 from .registration import ZooKeeperRegistry
 from .repair.auditor import ZooKeeperAuditorElection
 from .repair.underreplication import ZooKeeperUnderreplication
@@ -67,10 +67,10 @@ class ZooKeeperDriver:
         self.auditor = ZooKeeperAuditorElection(zk, tasks, pacer)
         self.flags = ZooKeeperFlags(zk)
         self.admin = ZooKeeperAdmin(zk, self.layout, runtime.uuid)
-        self.members = Members(zk, new_client, settings.max_packet, tasks, pacer)
-        self.tree = ZooKeeperTree(zk, settings.max_packet, self.members, pacer)
+        self.ephemerals = Ephemerals(zk, new_client, settings.max_packet, tasks, pacer)
+        self.tree = ZooKeeperTree(zk, settings.max_packet, self.ephemerals, pacer)
         self.restores = ZooKeeperRestores(zk, self.layout, self.ids, self.tree, runtime.wall_ms)
-        self._rights = (self.underreplication.locks, self.members.sessions[0].rights, self.auditor.votes)
+        self._owned_nodes = (self.underreplication.locks, self.ephemerals.sessions[0].nodes, self.auditor.votes)
         """In the order in which they receive session events."""
 
     async def _check_recoverable(self, ledger_id: int) -> None:
@@ -85,9 +85,9 @@ class ZooKeeperDriver:
             return
         await self._tasks.close()
         await self.zk.close()
-        for rights in self._rights:
-            rights.session_lost()
-        await self.members.close()
+        for nodes in self._owned_nodes:
+            nodes.session_lost()
+        await self.ephemerals.close()
 
     def add_session_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
         key = object()
@@ -103,27 +103,27 @@ class ZooKeeperDriver:
 
     # --- the session (`SessionObserver`) ---
 
-    def _tell(self, event: SessionEvent) -> None:
+    def _notify(self, event: SessionEvent) -> None:
         for callback in list(self._listeners.values()):
             callback(event)
 
     def connected(self) -> None:
-        self._tell(SessionEvent.CONNECTED)
-        for rights in self._rights:
-            rights.session_connected()
+        self._notify(SessionEvent.CONNECTED)
+        for nodes in self._owned_nodes:
+            nodes.session_connected()
 
     def suspended(self) -> None:
         if self.registration.registered:  # a bookie must see a restored store before the clients do
             self.zk.accept_older_servers()
-        self._tell(SessionEvent.SUSPENDED)
+        self._notify(SessionEvent.SUSPENDED)
 
-    def in_doubt(self) -> None:
+    def deadline_passed(self) -> None:
         self.zk.accept_older_servers()
-        for rights in self._rights:
-            rights.session_in_doubt()
+        for nodes in self._owned_nodes:
+            nodes.session_deadline_passed()
 
     def lost(self) -> None:
-        self._tell(SessionEvent.LOST)
+        self._notify(SessionEvent.LOST)
         self.registration.session_lost()
-        for rights in self._rights:
-            rights.session_lost()
+        for nodes in self._owned_nodes:
+            nodes.session_lost()

@@ -18,7 +18,7 @@ from ...runtime.tasks import TaskScope
 from ..id_blocks import BLOCK_BITS, unused_block
 from ..tree import Create, Delete, Operation, parent_of
 from .layout import ZooKeeperLayout
-from .session.batching import MAX_MEMBERS
+from .session.batching import MAX_CALLS
 from .session.client import NoNode, Refused, ZooKeeper
 
 log = logging.getLogger(__name__)
@@ -181,8 +181,8 @@ class ZooKeeperLedgerIds:
 
     async def _drop_used(self) -> None:
         used, self._used = self._used, []
-        for start in range(0, len(used), MAX_MEMBERS):
-            paths = used[start : start + MAX_MEMBERS]
+        for start in range(0, len(used), MAX_CALLS):
+            paths = used[start : start + MAX_CALLS]
             try:
                 await self._zk.transact([Delete(path) for path in paths], session=self._zk.session, own=paths[0])
             except MetadataError:

@@ -39,7 +39,7 @@ from ..ledger_metadata import LedgerMetadata
 from ..tree import Check, Write
 from ..walking import concurrently
 from .layout import ZooKeeperLayout
-from .locks import Right
+from .locks import OwnedNode
 from .paths import Tree
 from .session.batching import Batch, Batcher
 from .session.client import BadVersion, NodeExists, NoNode, Refused, Stat, ZooKeeper, driver_closed
@@ -126,7 +126,7 @@ class ZooKeeperLedgers:
             raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         return Versioned(metadata, stat.version)
 
-    async def write_locked(self, metadata: LedgerMetadata, expected: Version, lock: Right) -> None:
+    async def write_locked(self, metadata: LedgerMetadata, expected: Version, lock: OwnedNode) -> None:
         """Write a ledger's metadata by compare-and-set, in a transaction that checks that `lock` still exists.
 
         Raises `SessionLost`, `VersionConflict` and `NoSuchLedger`.

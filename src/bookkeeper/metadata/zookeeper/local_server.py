@@ -159,10 +159,10 @@ class LocalZooKeeper:
         self._process = await self._spawn(argv)
         try:
             async with asyncio.timeout(START_SECONDS):
-                await self._until_it_answers(self._process)
+                await self._wait_until_ready(self._process)
         except TimeoutError:
             await self.kill()
-            raise ServiceUnavailable(f"ZooKeeper did not answer in {START_SECONDS:g} s: {self._last_words()}") from None
+            raise ServiceUnavailable(f"ZooKeeper did not answer in {START_SECONDS:g} s: {self._log_tail()}") from None
         except BaseException:
             await self.kill()
             raise
@@ -210,10 +210,10 @@ class LocalZooKeeper:
         )
         return ["org.apache.zookeeper.server.ZooKeeperServerMain", str(config)]
 
-    async def _until_it_answers(self, process: asyncio.subprocess.Process) -> None:
+    async def _wait_until_ready(self, process: asyncio.subprocess.Process) -> None:
         while "Mode:" not in await self.command("srvr"):
             if process.returncode is not None:
-                raise ServiceUnavailable(f"ZooKeeper ended with code {process.returncode}: {self._last_words()}")
+                raise ServiceUnavailable(f"ZooKeeper ended with code {process.returncode}: {self._log_tail()}")
             await asyncio.sleep(_PROBE_SECONDS)
 
     async def command(self, word: str) -> str:
@@ -232,7 +232,7 @@ class LocalZooKeeper:
         except OSError:
             return ""
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         text = (self.directory / "server.log").read_text(errors="replace")
         return text.strip()[-500:] or "no output"
 

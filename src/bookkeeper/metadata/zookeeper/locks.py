@@ -22,7 +22,7 @@ from .session.client import NodeExists, NoNode, Session, ZooKeeper
 log = logging.getLogger(__name__)
 
 
-class Right:
+class OwnedNode:
     """An ephemeral znode that this client owns, with an event that is set when the ownership ends."""
 
     __slots__ = ("lost", "path", "session")
@@ -39,35 +39,35 @@ def logged_size(path: str) -> int:
     return len(path.encode()) + 4
 
 
-class _ByPath(UserDict[str, Right]):
+class _ByPath(UserDict[str, OwnedNode]):
     """Owned ephemeral nodes by path, with the sum of their `logged_size`."""
 
     size = 0
 
-    def __setitem__(self, path: str, right: Right) -> None:
+    def __setitem__(self, path: str, owned: OwnedNode) -> None:
         self.size += 0 if path in self.data else logged_size(path)
-        self.data[path] = right
+        self.data[path] = owned
 
     def __delitem__(self, path: str) -> None:
         del self.data[path]
         self.size -= logged_size(path)
 
 
-class Rights:
+class OwnedNodes:
     """Creates, releases and cleans up one session's ephemeral nodes of one kind, such as locks or votes."""
 
     def __init__(self, zk: ZooKeeper, tasks: TaskScope) -> None:
         self._zk = zk
         self._tasks = tasks
         self._held = _ByPath()  # in order of acquisition
-        self._doubted = _ByPath()  # no longer owned, but possibly not deleted yet
+        self._abandoned = _ByPath()  # no longer owned, but possibly not deleted yet
 
     @property
     def size(self) -> int:
         """The bytes that ZooKeeper may have to log for these nodes when the session ends."""
-        return self._held.size + self._doubted.size
+        return self._held.size + self._abandoned.size
 
-    async def claim(self, path: str, data: bytes) -> Right | None:
+    async def claim(self, path: str, data: bytes) -> OwnedNode | None:
         """Create an ephemeral node, or return None if it has another owner. Raises `NoNode` (parent), `SessionLost`."""
         if self.knows(path):
             return None
@@ -82,77 +82,77 @@ class Rights:
             raise
         return self.hold(path)
 
-    def hold(self, path: str) -> Right:
+    def hold(self, path: str) -> OwnedNode:
         """Start tracking an ephemeral node that was just created. Raises `SessionLost` past the session deadline."""
         try:
-            right = self._held[path] = Right(path, self._zk.session)
+            owned = self._held[path] = OwnedNode(path, self._zk.session)
         except SessionLost:
             self.disown(path)
             raise
-        return right
+        return owned
 
     def knows(self, path: str) -> bool:
         """Return whether this session owns the node, or is about to delete it."""
-        return path in self._held or path in self._doubted
+        return path in self._held or path in self._abandoned
 
     def disown(self, path: str) -> None:
         """Delete an ephemeral node in the background, because it may exist but no caller wants it."""
         session = self._zk.session_in_any_state()
         if session is None or self._zk.closed():
             return  # it goes with the session
-        right = self._doubted[path] = Right(path, session)
-        right.lost.set()
+        owned = self._abandoned[path] = OwnedNode(path, session)
+        owned.lost.set()
         if self._zk.connected:
-            self._tasks.spawn(self._clean_up(right), name="drop-disowned")
+            self._tasks.spawn(self._clean_up(owned), name="drop-disowned")
 
-    async def release(self, right: Right) -> None:
+    async def release(self, owned: OwnedNode) -> None:
         """Delete an owned node, unless it is already lost. After a failure, the deletion is retried in the
         background."""
-        if right.lost.is_set() or self._held.get(right.path) is not right:
+        if owned.lost.is_set() or self._held.get(owned.path) is not owned:
             return
         try:
-            await self._zk.delete(right.path, session=right.session)
+            await self._zk.delete(owned.path, session=owned.session)
         except (NoNode, SessionLost):
             pass  # it is gone
         except BaseException:
-            self.disown(right.path)
+            self.disown(owned.path)
             raise
         finally:
-            if self._held.get(right.path) is right:
-                self.forget(right)
+            if self._held.get(owned.path) is owned:
+                self.forget(owned)
 
-    def forget(self, right: Right) -> None:
+    def forget(self, owned: OwnedNode) -> None:
         """Stop tracking a node and flag it as lost, without deleting it."""
-        self._held.pop(right.path, None)
-        right.lost.set()
+        self._held.pop(owned.path, None)
+        owned.lost.set()
 
     # --- the session ---
 
     def session_lost(self) -> None:
-        held, self._held, self._doubted = self._held, _ByPath(), _ByPath()
-        for right in held.values():
-            right.lost.set()
+        held, self._held, self._abandoned = self._held, _ByPath(), _ByPath()
+        for owned in held.values():
+            owned.lost.set()
 
-    def session_in_doubt(self) -> None:
+    def session_deadline_passed(self) -> None:
         held, self._held = self._held, _ByPath()
-        self._doubted.update(held)
-        for right in held.values():
-            right.lost.set()
+        self._abandoned.update(held)
+        for owned in held.values():
+            owned.lost.set()
 
     def session_connected(self) -> None:
         """Delete the nodes that were abandoned during a disconnection, now that the session has survived it."""
-        for right in list(self._doubted.values()):
-            self._tasks.spawn(self._clean_up(right), name="drop-doubted")
+        for owned in list(self._abandoned.values()):
+            self._tasks.spawn(self._clean_up(owned), name="drop-abandoned")
 
-    async def _clean_up(self, right: Right) -> None:
+    async def _clean_up(self, owned: OwnedNode) -> None:
         try:
-            stat = await self._zk.exists(right.path)
+            stat = await self._zk.exists(owned.path)
             if stat is not None and self._zk.owns(stat):
-                await self._zk.delete(right.path, session=right.session)
+                await self._zk.delete(owned.path, session=owned.session)
         except NoNode:
             pass
         except MetadataError as error:
-            log.warning("%s stays until the session ends: %s", right.path, error)
+            log.warning("%s stays until the session ends: %s", owned.path, error)
             return  # the path stays blocked in this process
-        if self._doubted.get(right.path) is right:
-            del self._doubted[right.path]
+        if self._abandoned.get(owned.path) is owned:
+            del self._abandoned[owned.path]

@@ -27,13 +27,13 @@ from ..tree import (
     Write,
     Written,
     check_path,
+    final_state,
     leaves_a_record,
     parent_of,
     recognised,
-    would_leave,
 )
 from ..walking import concurrently
-from .members import Members
+from .ephemerals import Ephemerals
 from .session.client import (
     REQUEST_OVERHEAD,
     BadVersion,
@@ -65,11 +65,11 @@ _REFUSALS: tuple[tuple[type[Refused], type[RecordRefused], str], ...] = (
 class ZooKeeperTree(RecordTree):
     """Implements `RecordTree` with znodes and ZooKeeper's transactions."""
 
-    def __init__(self, zk: ZooKeeper, max_packet: int, members: Members, pacer: Pacer) -> None:
+    def __init__(self, zk: ZooKeeper, max_packet: int, ephemerals: Ephemerals, pacer: Pacer) -> None:
         self.limits = TransactionLimits(bytes=max_packet - REQUEST_OVERHEAD, overhead=zk.operation_overhead)
         self.cluster_parent = zk.root.rpartition("/")[0]
         self._zk = zk
-        self._members = members
+        self._ephemerals = ephemerals
         self._pacer = pacer
         self._long_listings: WeakValueDictionary[tuple[int | None, str], Listing] = WeakValueDictionary()
         """Long listings that a caller still holds, by session and path. The parent's stat shows whether they are
@@ -140,7 +140,7 @@ class ZooKeeperTree(RecordTree):
         `conflict`."""
         if not leaves_a_record(operations):
             raise ServiceUnavailable(f"the outcome of the transaction is unknown: {conflict}", maybe_applied=True)
-        paths = list(would_leave(operations))
+        paths = list(final_state(operations))
         written = recognised(operations, dict(zip(paths, await self.get_many(paths), strict=True)))
         if written is None:
             raise conflict
@@ -151,12 +151,12 @@ class ZooKeeperTree(RecordTree):
     async def watch(self, path: str) -> AsyncGenerator[Node | None, None]:
         subscription = Subscription(self._zk, check_path(path))
 
-        async def look() -> tuple[int, Node | None]:
+        async def read() -> tuple[int, Node | None]:
             found = await subscription.data()
             node = None if found is None else _node(*found)
             return (-1 if node is None else node.stamp), node
 
-        async with aclosing(self._follow(path, subscription, look)) as following:
+        async with aclosing(self._follow(path, subscription, read)) as following:
             async for node in following:
                 yield node
 
@@ -164,19 +164,19 @@ class ZooKeeperTree(RecordTree):
         _check_directory(path)
         subscription = Subscription(self._zk, path)
 
-        async def look() -> tuple[tuple[int, int], Listing | None]:
+        async def read() -> tuple[tuple[int, int], Listing | None]:
             found = await subscription.children()
             if found is None:
                 return (-1, -1), None
             names, stat = found
             return (stat.czxid, stat.cversion), _listing(names, stat)
 
-        async with aclosing(self._follow(path, subscription, look)) as following:
+        async with aclosing(self._follow(path, subscription, read)) as following:
             async for listing in following:
                 yield listing
 
     async def _follow(
-        self, path: str, subscription: Subscription, look: Callable[[], Awaitable[tuple[object, T]]]
+        self, path: str, subscription: Subscription, read: Callable[[], Awaitable[tuple[object, T]]]
     ) -> AsyncGenerator[T, None]:
         """Yield the value that `read` returns, now and whenever its version changes, until the driver is closed."""
         seen: object = None
@@ -184,7 +184,7 @@ class ZooKeeperTree(RecordTree):
         try:
             while not self._zk.closed():
                 try:
-                    state, found = await look()
+                    state, found = await read()
                 except MetadataError as error:
                     if self._zk.closed():
                         return
@@ -201,7 +201,7 @@ class ZooKeeperTree(RecordTree):
     # --- ephemeral nodes ---
 
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
-        return await self._members.enter(check_path(directory), name, data)
+        return await self._ephemerals.enter(check_path(directory), name, data)
 
 
 def _check_directory(path: str) -> None:

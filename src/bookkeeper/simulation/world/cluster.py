@@ -125,7 +125,7 @@ class SimulatedStoreFaults(StoreFaults):
         except TimeoutError:
             raise self._failure(client, f"{operation}: the store is unreachable", maybe_applied=applied) from None
 
-    def news_delay(self, client: str) -> float:
+    def notification_delay(self, client: str) -> float:
         return self._world.link(STORE, client).sample_latency(self._rng)
 
 

@@ -173,7 +173,7 @@ async def test_calls_share_the_batch_that_waits_for_its_turn():
         await respond.wait()
         return len(sizes)
 
-    batcher, calls = Batcher(TaskScope(RealRuntime(), "test"), read, RuntimeError, turn=asyncio.Lock()), []
+    batcher, calls = Batcher(TaskScope(RealRuntime(), "test"), read, RuntimeError, lock=asyncio.Lock()), []
     for _ in range(200):
         calls.append(batcher.submit(None))
         await asyncio.sleep(0)

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from bookkeeper.metadata.zookeeper.session.doubt import Doubt
+from bookkeeper.metadata.zookeeper.session.deadline import SessionDeadline
 from bookkeeper.metadata.zookeeper.session.in_flight import InFlight
 from bookkeeper.runtime.api import Runtime
 
@@ -34,7 +34,7 @@ async def test_a_slot_is_kept_until_the_answer() -> None:
 async def test_a_slot_that_was_taken_for_nothing_is_given_back() -> None:
     requests = InFlight(1)
     await requests.slot()
-    requests.give_back()
+    requests.release_slot()
     await requests.slot()
 
 
@@ -90,16 +90,16 @@ class Clock:
 def test_doubt_begins_when_its_time_has_come_and_ends_with_the_next_news() -> None:
     clock = Clock()
     begun: list[str] = []
-    doubt = Doubt(cast(Runtime, clock), lambda: begun.append("doubt"))
-    doubt.begin_at(12.0)
+    deadline = SessionDeadline(cast(Runtime, clock), lambda: begun.append("doubt"))
+    deadline.start(12.0)
     assert clock.timers[0][0] == 2.0
-    doubt.end()
-    assert (clock.cancelled, doubt.present) == (1, False)
-    doubt.begin_at(9.0)
+    deadline.end()
+    assert (clock.cancelled, deadline.passed) == (1, False)
+    deadline.start(9.0)
     delay, call = clock.timers[1]
     assert delay == 0.0
     call()
-    assert (doubt.present, begun) == (True, ["doubt"])
-    doubt.end()
-    doubt.end()
-    assert (clock.cancelled, doubt.present) == (1, False)
+    assert (deadline.passed, begun) == (True, ["doubt"])
+    deadline.end()
+    deadline.end()
+    assert (clock.cancelled, deadline.passed) == (1, False)

@@ -11,7 +11,7 @@ import pytest
 from kazoo.handlers.threading import SequentialThreadingHandler
 
 from bookkeeper.metadata.zookeeper.session import keepalive
-from bookkeeper.metadata.zookeeper.session.keepalive import KeepAliveHandler, Line
+from bookkeeper.metadata.zookeeper.session.keepalive import BufferedSocket, KeepAliveHandler
 
 PATIENCE = 60.0
 
@@ -36,7 +36,7 @@ def test_what_has_arrived_is_read_at_once_and_given_piece_by_piece(
     ends: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = ends
-    line = Line(ours)
+    line = BufferedSocket(ours)
     assert not line.pending()
     theirs.sendall(b"abcdefgh")
     assert line.recv(3) == b"abc"
@@ -62,7 +62,7 @@ def test_what_tls_has_decrypted_counts_too(ends: tuple[socket.socket, socket.soc
         def fileno(self) -> int:
             return ends[0].fileno()
 
-    line = Line(Decrypted())
+    line = BufferedSocket(Decrypted())
     assert line.pending() == 7
     assert KeepAliveHandler(Clock(), PATIENCE).select([line], [], [], 10) == ([line], [], [])
 
@@ -70,7 +70,7 @@ def test_what_tls_has_decrypted_counts_too(ends: tuple[socket.socket, socket.soc
 def test_select_tells_of_both_directions_and_of_time(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     handler = KeepAliveHandler(Clock(), PATIENCE)
-    line = Line(ours)
+    line = BufferedSocket(ours)
     assert handler.select([line], [], [], 0.001) == ([], [], [])
     assert handler.select([], [line], [], 5.0) == ([], [line], [])
     assert handler.write_limit == 5.0
@@ -89,7 +89,7 @@ def test_a_request_is_waited_for_beside_what_was_read_ahead(ends: tuple[socket.s
     ours, theirs = ends
     handler = KeepAliveHandler(Clock(), PATIENCE)
     wakes, waker = handler.create_socket_pair()
-    line = Line(ours)
+    line = BufferedSocket(ours)
     theirs.sendall(b"ab")
     line.recv(1)
     assert handler.select([line, wakes], [], [], 60) == ([line], [], [])
@@ -105,7 +105,7 @@ def test_the_server_has_heard_what_was_sent_before_its_answer_came_not_what_was_
     ours, theirs = ends
     clock = Clock()
     handler = KeepAliveHandler(clock, PATIENCE)
-    line = Line(ours)
+    line = BufferedSocket(ours)
 
     def send(at: float) -> None:
         clock.now = at
@@ -116,16 +116,16 @@ def test_the_server_has_heard_what_was_sent_before_its_answer_came_not_what_was_
     theirs.sendall(b"two answers")
     clock.now = 103
     assert handler.select([line], [], [], 1.0)[0] == [line]
-    assert handler.heard == 101
+    assert handler.last_contact == 101
     assert line.recv(3) == b"two"
     send(104)
     clock.now = 105
     assert handler.select([line], [], [], 1.0)[0] == [line]  # read ahead: it came before the request went
-    assert handler.heard == 101
+    assert handler.last_contact == 101
     assert line.recv(20) == b" answers"
     theirs.sendall(b"third")
     assert handler.select([line], [], [], 1.0)[0] == [line]
-    assert handler.heard == 104
+    assert handler.last_contact == 104
 
 
 def test_a_new_connection_is_waited_for_no_longer_than_patience(
@@ -165,14 +165,14 @@ def test_results_are_told_at_once_and_by_the_thread_that_has_them() -> None:
     handler = KeepAliveHandler(Clock(), PATIENCE)
     handler.start()
     try:
-        heard: list[Any] = []
+        results: list[Any] = []
         result = handler.async_result()
-        result.rawlink(lambda done: heard.append(done.get_nowait() / 0))  # logged, and keeps nothing from the others
-        result.rawlink(lambda done: heard.append(done.get_nowait()))
-        assert not heard
+        result.rawlink(lambda done: results.append(done.get_nowait() / 0))  # logged, and keeps nothing from the others
+        result.rawlink(lambda done: results.append(done.get_nowait()))
+        assert not results
         result.set(5)
-        assert heard == [5]
-        result.rawlink(lambda done: heard.append(done.get_nowait() + 1))
-        assert heard[-1] == 6
+        assert results == [5]
+        result.rawlink(lambda done: results.append(done.get_nowait() + 1))
+        assert results[-1] == 6
     finally:
         handler.stop()

@@ -445,7 +445,7 @@ async def test_a_cancelled_attempt_to_lock_leaves_no_lock(cluster: Cluster) -> N
         await asyncio.gather(attempt, return_exceptions=True)
 
         async def free() -> bool:
-            return not driver.underreplication.locks._doubted and not await other.underreplication.is_locked(1)
+            return not driver.underreplication.locks._abandoned and not await other.underreplication.is_locked(1)
 
         await until(free, "the lock is free")
     lock = await driver.underreplication.acquire(1)

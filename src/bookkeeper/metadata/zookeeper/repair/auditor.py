@@ -17,7 +17,7 @@ from ....runtime.tasks import TaskScope
 from ....types import BookieId, parse_bookie_id
 from ...formats.underreplication import encode_vote, parse_vote
 from ..ids import sequence_number
-from ..locks import Right, Rights
+from ..locks import OwnedNode, OwnedNodes
 from ..session.client import NoNode, ZooKeeper
 from ..session.watching import Pacer, Subscription
 
@@ -29,15 +29,15 @@ PREFIX = "V_"
 class ZooKeeperLeadership:
     """The leadership of the elected auditor, held through its vote (implements `Leadership`)."""
 
-    def __init__(self, election: ZooKeeperAuditorElection, right: Right, watcher: asyncio.Task[None]) -> None:
-        self.lost = right.lost
+    def __init__(self, election: ZooKeeperAuditorElection, owned: OwnedNode, watcher: asyncio.Task[None]) -> None:
+        self.lost = owned.lost
         self._election = election
-        self._right = right
+        self._owned = owned
         self._watcher = watcher
 
     async def resign(self) -> None:
         self._watcher.cancel()
-        await self._election.votes.release(self._right)
+        await self._election.votes.release(self._owned)
 
 
 class ZooKeeperAuditorElection:
@@ -48,7 +48,7 @@ class ZooKeeperAuditorElection:
         self._tasks = tasks
         self._pacer = pacer
         self._directory = zk.root + "/underreplication/auditorelection"
-        self.votes = Rights(zk, tasks)
+        self.votes = OwnedNodes(zk, tasks)
 
     async def campaign(self, bookie_id: BookieId) -> ZooKeeperLeadership:
         await self._zk.ensure(self._directory)
@@ -64,13 +64,13 @@ class ZooKeeperAuditorElection:
                 await self._withdraw(vote)
                 raise
 
-    async def _withdraw(self, vote: Right) -> None:
+    async def _withdraw(self, vote: OwnedNode) -> None:
         try:
             await self.votes.release(vote)
         except MetadataError as error:
             log.debug("the vote %s remains until the session ends: %s", vote.path, error)
 
-    async def _vote(self, bookie_id: BookieId) -> Right:
+    async def _vote(self, bookie_id: BookieId) -> OwnedNode:
         data = encode_vote(bookie_id)
         failures = 0
         while True:
@@ -110,7 +110,7 @@ class ZooKeeperAuditorElection:
             return []
         return sorted((name for name in names if name.startswith(PREFIX)), key=_number)
 
-    async def _wait_elected(self, vote: Right) -> bool:
+    async def _wait_elected(self, vote: OwnedNode) -> bool:
         """Wait until the vote is the oldest. Returns False if it is lost first, so that the caller must vote again."""
         own = vote.path.rpartition("/")[2]
         while not vote.lost.is_set():
@@ -124,7 +124,7 @@ class ZooKeeperAuditorElection:
             await self._until_gone(f"{self._directory}/{names[place - 1]}", vote)
         return False
 
-    async def _until_gone(self, path: str, vote: Right) -> None:
+    async def _until_gone(self, path: str, vote: OwnedNode) -> None:
         """Wait until the vote at `path` is deleted or our own `vote` is lost. Session events wake this wait too."""
         subscription = Subscription(self._zk, path)
         try:
@@ -133,7 +133,7 @@ class ZooKeeperAuditorElection:
         finally:
             subscription.close()
 
-    async def _watch_own(self, vote: Right) -> None:
+    async def _watch_own(self, vote: OwnedNode) -> None:
         """Watch the auditor's vote, and flag its leadership as lost once the vote is deleted."""
         subscription = Subscription(self._zk, vote.path)
         failures = 0

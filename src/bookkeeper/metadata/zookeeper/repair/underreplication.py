@@ -30,7 +30,7 @@ from ...ledger_metadata import LedgerMetadata
 from ...tree import Create, Delete
 from ...walking import AT_ONCE, concurrently
 from ..ledgers import ZooKeeperLedgers
-from ..locks import Right, Rights
+from ..locks import OwnedNode, OwnedNodes
 from ..paths import MARK_LEVELS, mark_ledger_id, mark_name, mark_path
 from ..session.client import BadVersion, NodeExists, NoNode, NotEmpty, Refused, ZooKeeper
 from ..session.listings import Listings
@@ -42,7 +42,7 @@ _NOT_LOCKED_THROUGH_A_MARK: Version = -1
 
 Ids = list[int]
 
-MOST_SEEN = 20
+MAX_CANDIDATES = 20
 """The marked ledgers to remember from one search. With more, other workers would often have taken them first."""
 
 Names = Callable[[str], Awaitable[Sequence[str]]]
@@ -61,29 +61,31 @@ def in_random_order(names: Sequence[str], random: Random) -> Iterator[str]:
 class ZooKeeperLedgerLock:
     """A held replication lock on a ledger (implements `LedgerLock`)."""
 
-    def __init__(self, store: ZooKeeperUnderreplication, ledger_id: int, right: Right, mark_version: Version) -> None:
+    def __init__(
+        self, store: ZooKeeperUnderreplication, ledger_id: int, owned: OwnedNode, mark_version: Version
+    ) -> None:
         self.ledger_id = ledger_id
-        self.lost = right.lost
+        self.lost = owned.lost
         self._store = store
-        self._right = right
+        self._owned = owned
         self._mark_version = mark_version
 
     async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
         await self._store.mark(self.ledger_id, replicas)  # only the lock's holder can remove it
         if await self._store.mark_version(self.ledger_id) == self._mark_version + 1:  # a new node has version 0
             self._mark_version += 1
-        await self._store.records.write_locked(metadata, expected, self._right)
+        await self._store.records.write_locked(metadata, expected, self._owned)
 
     async def mark_replicated(self) -> bool:
         try:
             if self._mark_version == _NOT_LOCKED_THROUGH_A_MARK or self.lost.is_set():
                 return False
-            return await self._store.delete_mark(self.ledger_id, self._mark_version, self._right)
+            return await self._store.delete_mark(self.ledger_id, self._mark_version, self._owned)
         finally:
             await self.release()
 
     async def release(self) -> None:
-        await self._store.locks.release(self._right)
+        await self._store.locks.release(self._owned)
 
 
 class ZooKeeperUnderreplication(RepairSwitches):
@@ -101,7 +103,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         self._base = zk.root + "/underreplication"
         self._ledgers = self._base + "/ledgers"
         self._locks = self._base + "/locks"
-        self.locks = Rights(zk, tasks)
+        self.locks = OwnedNodes(zk, tasks)
         self._listings = Listings(zk)
         self._seen: Ids = []  # candidates from the last search
         self._opened = False
@@ -198,16 +200,16 @@ class ZooKeeperUnderreplication(RepairSwitches):
         except NoNode:
             return ()
 
-    async def delete_mark(self, ledger_id: int, version: Version, right: Right) -> bool:
+    async def delete_mark(self, ledger_id: int, version: Version, owned: OwnedNode) -> bool:
         """Delete a ledger's under-replication mark at this version, with its lock and any emptied directories.
 
         Returns whether the mark was deleted. The lock remains if it was not, or if its directory has other children.
         """
         path = self._mark(ledger_id)
         directory = path.rpartition("/")[0]
-        steps = [Delete(path, version), Delete(directory), Delete(right.path)]
+        steps = [Delete(path, version), Delete(directory), Delete(owned.path)]
         try:
-            await self._zk.transact(steps, session=right.session, own=right.path)
+            await self._zk.transact(steps, session=owned.session, own=owned.path)
         except NotEmpty:
             return await self._delete_mark_alone(path, version)
         except (NoNode, BadVersion, SessionLost):
@@ -216,7 +218,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
             directory = directory.rpartition("/")[0]
             if not await self._delete_if_empty(directory):
                 break
-        self.locks.forget(right)
+        self.locks.forget(owned)
         return True
 
     async def _delete_mark_alone(self, path: str, version: Version) -> bool:
@@ -279,34 +281,34 @@ class ZooKeeperUnderreplication(RepairSwitches):
                     return lock
             skipped = passed | {mark_ledger_id(name) for name in await names(self._locks)}
             found: Ids = []
-            await self._look_below(self._ledgers, 0, names, skipped, found)
+            await self._collect_below(self._ledgers, 0, names, skipped, found)
             if not found:
                 return None
             self._seen = found
 
-    async def _look_below(
+    async def _collect_below(
         self, directory: str, level: int, names: Names, skipped: Collection[int | None], found: Ids
     ) -> None:
         """Add up to `MAX_CANDIDATES` under-replicated ledgers below a directory to `found`, in random order."""
         for name in in_random_order(await names(directory), self._random):
-            if len(found) >= MOST_SEEN:
+            if len(found) >= MAX_CANDIDATES:
                 return
             if level < MARK_LEVELS:
-                await self._look_below(f"{directory}/{name}", level + 1, names, skipped, found)
+                await self._collect_below(f"{directory}/{name}", level + 1, names, skipped, found)
             elif (ledger_id := mark_ledger_id(name)) is not None and ledger_id not in skipped:
                 found.append(ledger_id)
 
     async def _try_lock(self, ledger_id: int) -> ZooKeeperLedgerLock | None:
-        right = await self._claim(ledger_id)
-        if right is None:
+        owned = await self._claim(ledger_id)
+        if owned is None:
             return None
         stat = await self._zk.exists(self._mark(ledger_id))
         if stat is None:
-            await self.locks.release(right)
+            await self.locks.release(owned)
             return None
-        return ZooKeeperLedgerLock(self, ledger_id, right, stat.version)
+        return ZooKeeperLedgerLock(self, ledger_id, owned, stat.version)
 
-    async def _claim(self, ledger_id: int) -> Right | None:
+    async def _claim(self, ledger_id: int) -> OwnedNode | None:
         data = encode_lock(self._runtime.hostname())
         while True:
             try:
@@ -319,11 +321,11 @@ class ZooKeeperUnderreplication(RepairSwitches):
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> ZooKeeperLedgerLock:
         await self._open()
-        right = await self._claim(ledger_id)
-        if right is None:
+        owned = await self._claim(ledger_id)
+        if owned is None:
             raise LockHeld(f"ledger {ledger_id} is locked by another replication worker")
         stat = await self._zk.exists(self._mark(ledger_id)) if with_mark else None
-        return ZooKeeperLedgerLock(self, ledger_id, right, stat.version if stat else _NOT_LOCKED_THROUGH_A_MARK)
+        return ZooKeeperLedgerLock(self, ledger_id, owned, stat.version if stat else _NOT_LOCKED_THROUGH_A_MARK)
 
     async def is_locked(self, ledger_id: int) -> bool:
         return await self._zk.exists(self._lock(ledger_id)) is not None

@@ -22,7 +22,7 @@ T = TypeVar("T")
 Batch = dict["asyncio.Future[Any]", T]
 """Each call's future and item, in calling order. The future of a cancelled caller is done."""
 
-MAX_MEMBERS = 128
+MAX_CALLS = 128
 
 
 class Batcher(Generic[T]):
@@ -35,11 +35,11 @@ class Batcher(Generic[T]):
         closed: Callable[[], Exception],
         max_bytes: int = 0,
         *,
-        turn: asyncio.Lock | None = None,
+        lock: asyncio.Lock | None = None,
     ) -> None:
         """Create a batcher. `closed` builds the error for calls that the end of `tasks` interrupts, and a running batch
         holds `lock`."""
-        self._turn = turn
+        self._lock = lock
         self._tasks = tasks
         self._run = run
         self._closed = closed
@@ -52,7 +52,7 @@ class Batcher(Generic[T]):
         if self._tasks.closed:
             raise self._closed()
         batch = self._open
-        if batch is None or (len(batch) >= MAX_MEMBERS and not self._turn) or self._bytes + size > self._max_bytes:
+        if batch is None or (len(batch) >= MAX_CALLS and not self._lock) or self._bytes + size > self._max_bytes:
             batch = self._open = {}
             self._bytes = 0
             self._tasks.spawn(self._execute(batch), name="batch").add_done_callback(partial(self._ended, batch))
@@ -65,7 +65,7 @@ class Batcher(Generic[T]):
         if not batch:  # an eager task factory starts the task before its first call is added
             await asyncio.sleep(0)
         try:
-            async with self._turn or nullcontext():
+            async with self._lock or nullcontext():
                 if self._open is batch:
                     self._open = None
                 result = await self._run(batch)

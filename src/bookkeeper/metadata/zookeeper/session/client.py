@@ -56,7 +56,7 @@ from ..credentials import Credentials
 from ..settings import ZooKeeperSettings
 from .batching import Batch, Batcher, waiting
 from .children import Kazoo
-from .doubt import Doubt
+from .deadline import SessionDeadline
 from .handshake import KAZOO_LOG, AuthenticatedConnection
 from .in_flight import InFlight
 from .keepalive import KeepAliveHandler
@@ -72,13 +72,13 @@ RECONNECT_START_SECONDS = 0.05
 RECONNECT_MAX_SECONDS = 1.0
 """The pause between connection attempts grows from the first to the second, or to a tenth of the session timeout."""
 
-LEAST_PATIENCE_SECONDS = 1.0
+MIN_CONNECT_TIMEOUT_SECONDS = 1.0
 """The lower bound of `_connect_timeout`."""
 
 RETRY_FLOOR_SECONDS = 0.02
 """Shortest pause before an operation is tried again although the connection is up; doubles with each attempt."""
 
-FAREWELL_SECONDS = 2.0
+CLOSE_SECONDS = 2.0
 """How long `close` waits for the server to confirm the end of the session."""
 
 REQUEST_OVERHEAD = 512
@@ -149,7 +149,7 @@ _REMEDIES = {
     kz.SessionClosedRequireSaslError: f"; the server requires authentication ({_IDENTITIES})",
 }
 
-_NO_ANSWER = (
+_NO_RESPONSE = (
     kz.ConnectionLoss,
     kz.OperationTimeoutError,
     kz.RequestTimeoutError,
@@ -169,7 +169,7 @@ class SessionObserver(Protocol):
 
     def suspended(self) -> None: ...
 
-    def in_doubt(self) -> None:
+    def deadline_passed(self) -> None:
         """Called when the session deadline passes while disconnected. Its locks may no longer be relied on."""
 
     def lost(self) -> None:
@@ -216,19 +216,19 @@ class ZooKeeper:
         self._acl = CREATOR_ALL_ACL if settings.secure else OPEN_ACL_UNSAFE
         self._stream_acl = CREATOR_ALL_ACL + READ_ACL_UNSAFE if credentials.has_acl_id else self._acl
         self.operation_overhead = REQUEST_OVERHEAD if settings.secure or credentials.has_acl_id else OPERATION_OVERHEAD
-        patience = _patience(self._timeout, servers=len(collect_hosts(hosts)[0]))
-        self._handler = KeepAliveHandler(runtime.now, patience, credentials.tls)
+        connect_timeout = _connect_timeout(self._timeout, servers=len(collect_hosts(hosts)[0]))
+        self._handler = KeepAliveHandler(runtime.now, connect_timeout, credentials.tls)
         self._kazoo = self._new_client(hosts, credentials)
         self._uses_tls = credentials.tls is not None
         self._rejections: dict[str, str] = {}  # by server: why TLS or authentication failed since the last connection
         self._connecting: asyncio.Timeout | None = None
-        self._lane: Workers | None = None  # None: not opened
+        self._executor: Workers | None = None  # None: not opened
         self._points: dict[tuple[WatchKind, str], WatchPoint] = {}
         self._in_flight = InFlight(settings.max_in_flight)
         self._rate = RateLimit(runtime, settings.requests_per_second)
         self._ready = asyncio.Event()
         self._closing = False
-        self._doubt = Doubt(runtime, observer.in_doubt)
+        self._deadline = SessionDeadline(runtime, observer.deadline_passed)
         self.pin = ClusterPin()
         self._instance: Instance | None = None  # None: it must be read again
         self.instance_outdated = asyncio.Event()
@@ -260,12 +260,12 @@ class ZooKeeper:
     async def open(self) -> None:
         """Connect to ZooKeeper. Raises `ServiceUnavailable` if no session is established within one session timeout."""
         self._loop = asyncio.get_running_loop()
-        self._lane = self._runtime.workers("zookeeper")
+        self._executor = self._runtime.workers("zookeeper")
         self._tasks = TaskScope(self._runtime, "zookeeper")
         self._multi = Multi(self._tasks, self._send, self._settings.max_packet - REQUEST_OVERHEAD)
         self._missing_parents: Batcher[str] = Batcher(self._tasks, self._create_parents, driver_closed)
         self._share_checks()
-        await self._lane.submit(self._kazoo.start_async)
+        await self._executor.submit(self._kazoo.start_async)
         try:
             await self._first_connection()
             with contextlib.suppress(ServiceUnavailable):  # the first operation then pins the cluster, or reports it
@@ -303,19 +303,19 @@ class ZooKeeper:
         """End the session: pending operations fail, ephemerals vanish, watches fire a last time. Idempotent."""
         if self._closing:
             return
-        farewell = FAREWELL_SECONDS if self.connected else 0.0
+        close_seconds = CLOSE_SECONDS if self.connected else 0.0
         self._closing = True
-        self._doubt.end()
+        self._deadline.end()
         self._ready.set()  # wakes the callers that wait for a connection, so that they fail
         self._in_flight.fail_all(kz.ConnectionLoss())
         for point in list(self._points.values()):
             point.fire()
-        if self._lane is not None:
+        if self._executor is not None:
             await self._tasks.close()
-            timer = self._runtime.call_later(farewell, self._handler.give_up)
-            await self._lane.submit(self._stop_kazoo)
+            timer = self._runtime.call_later(close_seconds, self._handler.abort)
+            await self._executor.submit(self._stop_kazoo)
             timer.cancel()
-            await self._lane.close()
+            await self._executor.close()
 
     def _stop_kazoo(self) -> None:
         """Stop kazoo and join its threads. Blocks, so it runs on the worker."""
@@ -338,7 +338,7 @@ class ZooKeeper:
     def session(self) -> Session:
         """The current session. Raises `SessionLost` if there is none, or if its deadline has passed."""
         session = self.session_in_any_state()
-        if session is None or self._doubt.present:
+        if session is None or self._deadline.passed:
             raise SessionLost("there is no ZooKeeper session at the moment")
         return session
 
@@ -360,25 +360,25 @@ class ZooKeeper:
     def _on_state(self, state: str) -> None:
         """Forward a change of the connection state to the event loop. Runs on kazoo's thread, and must not block."""
         client_id = self._kazoo.client_id
-        self._post(self._state_changed, state, client_id[0] if client_id else None, self._handler.heard)
+        self._post(self._state_changed, state, client_id[0] if client_id else None, self._handler.last_contact)
 
-    def _state_changed(self, state: str, session_id: int | None, heard: float) -> None:
+    def _state_changed(self, state: str, session_id: int | None, last_contact: float) -> None:
         if self._closing:
             return
         self._forget_instance()
         if state == KazooState.CONNECTED:
-            self._doubt.end()
+            self._deadline.end()
             self._rejections.clear()
             self.session_id = session_id
             self._ready.set()
             self._observer.connected()
         elif state == KazooState.SUSPENDED:
             self._ready.clear()
-            self._doubt.begin_at(heard + self._granted_timeout())
+            self._deadline.start(last_contact + self._granted_timeout())
             self._observer.suspended()
         else:
             self._ready.clear()
-            self._doubt.end()
+            self._deadline.end()
             self.generation += 1
             self.session_id = None
             self._share_checks()  # new calls must not queue behind a request that kazoo has lost
@@ -403,10 +403,10 @@ class ZooKeeper:
 
     def _share_checks(self) -> None:
         """Create the batchers through which concurrent callers share a `sync` or a read of the instance id."""
-        turn = asyncio.Lock()
+        lock = asyncio.Lock()
 
         def shared(read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
-            batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss, turn=turn)
+            batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss, lock=lock)
             return partial(batcher.submit, None)
 
         self._shared_sync = shared(self._catch_up)
@@ -497,7 +497,7 @@ class ZooKeeper:
             reads = [submit(wire.GetData(path, None), len(path.encode()) + OPERATION_OVERHEAD) for path in paths]
             found = {}
             for path, result in zip(paths, await asyncio.gather(*reads, return_exceptions=True), strict=True):
-                if isinstance(result, _NO_ANSWER):
+                if isinstance(result, _NO_RESPONSE):
                     raise result
                 if isinstance(result, tuple):
                     found[path] = result[0] or b"", result[1]
@@ -819,7 +819,7 @@ class ZooKeeper:
                 except ClusterMismatch as error:
                     error.maybe_applied = unknown
                     raise
-                except _NO_ANSWER as error:
+                except _NO_RESPONSE as error:
                     unknown = unknown or sent
                     problem = type(error).__name__
                 except kz.ZookeeperError as error:
@@ -875,7 +875,7 @@ class ZooKeeper:
 
     async def _connection(self, wait: float) -> None:
         """Wait up to `wait` seconds for the connection, and then for the rate limit."""
-        if self._lane is None:
+        if self._executor is None:
             raise ServiceUnavailable("the metadata driver is not open")
         if not self._ready.is_set():
             try:
@@ -890,7 +890,7 @@ class ZooKeeper:
         requests = self._in_flight
         await requests.slot()
         if not self.connected:
-            requests.give_back()
+            requests.release_slot()
             raise kz.ConnectionLoss
         future = requests.begin()
         timer = self._runtime.call_later(self._timeout, requests.settle, future, None)
@@ -921,10 +921,10 @@ def _is_normal(path: str) -> bool:
     return "//" not in path and not path.endswith("/")
 
 
-def _patience(timeout: float, servers: int) -> float:
+def _connect_timeout(timeout: float, servers: int) -> float:
     """Return the seconds after which a new connection without a response is abandoned.
 
     One session timeout then suffices to try every server, plus two silent ones again. With one server it is a third of
     the timeout, as long as kazoo waits for the response to a heartbeat.
     """
-    return max(LEAST_PATIENCE_SECONDS, timeout / (servers + 2))
+    return max(MIN_CONNECT_TIMEOUT_SECONDS, timeout / (servers + 2))

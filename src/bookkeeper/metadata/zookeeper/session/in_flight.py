@@ -22,7 +22,7 @@ class InFlight:
         """Wait until fewer than the maximum number of requests are in flight, and reserve a slot."""
         await self._slots.acquire()
 
-    def give_back(self) -> None:
+    def release_slot(self) -> None:
         """Release a reserved slot without sending a request."""
         self._slots.release()
 

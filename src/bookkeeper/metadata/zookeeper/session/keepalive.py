@@ -42,29 +42,29 @@ _READABLE = select.POLLIN | select.POLLHUP | select.POLLERR | select.POLLNVAL
 _WRITABLE = select.POLLOUT | select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
-class Line:
+class BufferedSocket:
     """Wraps the socket to a ZooKeeper server with a read buffer, so that kazoo's small reads need no system calls."""
 
-    def __init__(self, line: Any) -> None:
-        self._line = line
+    def __init__(self, sock: Any) -> None:
+        self._socket = sock
         self._read = b""
         self._at = 0
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._line, name)
+        return getattr(self._socket, name)
 
     def shutdown(self, how: int) -> None:
         """Shut down the socket. Bypasses `SSLSocket.shutdown`, after which a concurrent write would be plaintext."""
-        socket.socket.shutdown(self._line, how)
+        socket.socket.shutdown(self._socket, how)
 
     def pending(self) -> int:
         """Return the number of bytes that can be read without blocking. kazoo does not poll while there are any."""
         here = len(self._read) - self._at
-        return here or (self._line.pending() if hasattr(self._line, "pending") else 0)
+        return here or (self._socket.pending() if hasattr(self._socket, "pending") else 0)
 
     def recv(self, size: int) -> bytes:
         if self._at >= len(self._read):
-            self._read, self._at = self._line.recv(max(size, READ_AT_ONCE)), 0
+            self._read, self._at = self._socket.recv(max(size, READ_AT_ONCE)), 0
         data: bytes = self._read[self._at : self._at + size]
         self._at += len(data)
         return data
@@ -85,19 +85,19 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
     kazoo's connection thread writes its attributes, and the event loop reads them.
     """
 
-    def __init__(self, clock: Callable[[], float], patience: float, tls: TlsContext | None = None) -> None:
+    def __init__(self, clock: Callable[[], float], connect_timeout: float, tls: TlsContext | None = None) -> None:
         """Create a handler that abandons a new connection after `connect_timeout` seconds without a response."""
         super().__init__()
         self._clock = clock
         self._tls = tls
-        self._patience = patience
+        self._connect_timeout = connect_timeout
         self._wake_sockets: tuple[Any, ...] = ()
-        self._socket: Line | None = None
+        self._socket: BufferedSocket | None = None
         self._in_service = False  # the connection is not new any more
-        self._given_up = False
+        self._aborted = False
         self._sent: float | None = None
         """When the oldest request without a response was sent."""
-        self.heard = clock()
+        self.last_contact = clock()
         """The server received a request at this time or later, in seconds on the runtime's clock."""
         self.write_limit: float | None = None
         """kazoo's time limit of its last write, in seconds."""
@@ -109,23 +109,23 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
 
     def create_connection(self, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
         """Open a buffered socket to a ZooKeeper server, with TLS if it is configured."""
-        if self._given_up:
+        if self._aborted:
             raise ConnectionAbortedError("closing")
         self._in_service = False
-        timeout = self._patience if timeout is None else min(timeout, self._patience)
+        timeout = self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
         connection = super().create_connection(*args, timeout=timeout, **kwargs)
         if self._tls is not None:
             with connection:  # wrapping detaches it, so this closes it only after a failure
                 connection = self._tls.current().wrap_socket(connection, server_hostname=kwargs["hostname"])
-        self._socket = Line(connection)
+        self._socket = BufferedSocket(connection)
         return self._socket
 
     def async_result(self) -> Any:
         return _Result(self)
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Break the connection and refuse new ones, so that kazoo stops waiting for the server. Thread-safe."""
-        self._given_up = True
+        self._aborted = True
         if self._socket is not None:
             with contextlib.suppress(OSError):  # it is broken or closed already
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -137,18 +137,18 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
         return pair[0], Waker(pair[1])
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:  # noqa: ARG002
-        ahead = [sock for sock in rlist if isinstance(sock, Line) and sock.pending()]
+        ahead = [sock for sock in rlist if isinstance(sock, BufferedSocket) and sock.pending()]
         if rlist and not self._in_service:
             self._in_service = any(sock in self._wake_sockets for sock in rlist)
             if not self._in_service:
-                timeout = self._patience if timeout is None else min(timeout, self._patience)
+                timeout = self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
         readable, writable = _poll(rlist, wlist, 0.0 if ahead else timeout)
         if wlist:
             self.write_limit = timeout
             if writable and self._sent is None:
                 self._sent = self._clock()
         elif self._sent is not None and any(sock not in self._wake_sockets for sock in readable):
-            self.heard = self._sent
+            self.last_contact = self._sent
             self._sent = None
         return [*readable, *(sock for sock in ahead if sock not in readable)], writable, []
 

@@ -82,8 +82,8 @@ class Multi:
             if not any(isinstance(result, Exception) for result in results):
                 _resolve(batch, results)
             elif isinstance(results[0], kz.NoNodeError) and isinstance(first := next(iter(batch.values())), Create):
-                for future, member in waiting(batch).items():
-                    if isinstance(member, Create) and parent_of(member.path) == parent_of(first.path):
+                for future, queued in waiting(batch).items():
+                    if isinstance(queued, Create) and parent_of(queued.path) == parent_of(first.path):
                         future.set_exception(kz.NoNodeError())
         return ALONE
 

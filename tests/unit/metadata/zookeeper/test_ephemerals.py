@@ -64,13 +64,13 @@ async def test_members_fill_one_session_after_another_and_reuse_its_room(cluster
 @pytest.mark.parametrize("index", [0, 1])
 async def test_an_expired_session_loses_only_its_own_members(cluster, index):
     driver = await cluster.init(zkJuteMaxBuffer=LIMIT)
-    held, session = await enter(driver, f"{cluster.root}-locks", 20), driver.members.sessions[index]
+    held, session = await enter(driver, f"{cluster.root}-locks", 20), driver.ephemerals.sessions[index]
     expired = session.zk.session_id
     await expire_session(session)
     assert [each.lost.is_set() for each in held] == [each.session == expired for each in held]
     again = await enter(driver, f"{cluster.root}-again", sum(each.lost.is_set() for each in held))
     assert session.zk.session_id in {each.session for each in again}
-    assert len(driver.members.sessions) == 2
+    assert len(driver.ephemerals.sessions) == 2
 
 
 async def test_the_number_of_sessions_is_bounded(cluster, monkeypatch):

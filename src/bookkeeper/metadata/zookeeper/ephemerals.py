@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from ...errors import NoSuchRecord, ServiceUnavailable
 from ...runtime.tasks import TaskScope
 from ..tree import check_path
-from .locks import Right, Rights, logged_size
+from .locks import OwnedNode, OwnedNodes, logged_size
 from .session.client import NoNode, SessionObserver, ZooKeeper, driver_closed
 from .session.watching import Pacer
 
@@ -33,7 +33,7 @@ _WIDEST_SESSION_ID = -(2**63)
 _SEQUENCE_NUMBER = "0" * 10
 
 
-class Members:
+class Ephemerals:
     """Creates each ephemeral node in the first session that has room for its path, and opens sessions as needed."""
 
     def __init__(
@@ -49,10 +49,10 @@ class Members:
         self._tasks = tasks
         self._pacer = pacer
         self._opening = asyncio.Lock()
-        self.sessions = [MemberSession(lambda _: zk, tasks, pacer)]
+        self.sessions = [EphemeralSession(lambda _: zk, tasks, pacer)]
         """The driver's own session, and then the overflow sessions."""
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         """Create an ephemeral sequential node in a session with room for it (implements
         `RecordTree.create_ephemeral`)."""
         size = logged_size(f"{directory}/{name(_WIDEST_SESSION_ID)}{_SEQUENCE_NUMBER}")
@@ -66,7 +66,7 @@ class Members:
         finally:
             session.reserved -= size
 
-    def _with_room(self, size: int) -> MemberSession | None:
+    def _with_room(self, size: int) -> EphemeralSession | None:
         return next((each for each in self.sessions if not each.size or each.size + size <= self._budget), None)
 
     async def _open_session(self) -> None:
@@ -75,7 +75,7 @@ class Members:
                 f"this client's locks fill {MAX_SESSIONS} ZooKeeper sessions with {self._budget} bytes of paths each: "
                 "close some writers, or spread them over more clients"
             )
-        first, session = self.sessions[0].zk, MemberSession(self._new_client, self._tasks, self._pacer)
+        first, session = self.sessions[0].zk, EphemeralSession(self._new_client, self._tasks, self._pacer)
         session.zk.pin = first.pin
         if not first.closed():
             try:
@@ -95,54 +95,54 @@ class Members:
             session.lost()
 
 
-class MemberSession:
+class EphemeralSession:
     """Creates and tracks the record tree's ephemeral nodes of one session. It also observes an overflow session."""
 
     def __init__(self, client: Callable[[SessionObserver], ZooKeeper], tasks: TaskScope, pacer: Pacer) -> None:
         self.zk = client(self)
-        self.rights = Rights(self.zk, tasks)
+        self.nodes = OwnedNodes(self.zk, tasks)
         self.reserved = 0
         """The bytes of the paths that are being created."""
         self._tasks = tasks
         self._pacer = pacer
-        self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._creating: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """The lock that serializes creations in each directory, while a task holds or awaits it."""
 
     @property
     def size(self) -> int:
         """The bytes that ZooKeeper may have to log for this session's ephemeral nodes when it ends."""
-        return self.rights.size + self.reserved
+        return self.nodes.size + self.reserved
 
     def connected(self) -> None:
-        self.rights.session_connected()
+        self.nodes.session_connected()
 
     def suspended(self) -> None:
         """Ignore a disconnection: the nodes stay valid until the session deadline passes."""
 
-    def in_doubt(self) -> None:
+    def deadline_passed(self) -> None:
         self.zk.accept_older_servers()
-        self.rights.session_in_doubt()
+        self.nodes.session_deadline_passed()
 
     def lost(self) -> None:
-        self.rights.session_lost()
+        self.nodes.session_lost()
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         try:
             return await self._enter(directory, name, data)
         except asyncio.CancelledError:
             if not self.zk.closed():
-                self._tasks.spawn(self._drop_forgotten(directory), name="drop-forgotten-member")
+                self._tasks.spawn(self._drop_forgotten(directory), name="drop-forgotten-node")
             raise
 
-    async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
+    async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         failures = 0
         while True:
-            async with self._entering.setdefault(directory, asyncio.Lock()):
+            async with self._creating.setdefault(directory, asyncio.Lock()):
                 session = self.zk.session
                 prefix = check_path(f"{directory}/{name(session.id)}")
                 try:
                     path = await self.zk.create_sequential(prefix, data, retry=False, stream=True)
-                    right = self.rights.hold(path)
+                    owned = self.nodes.hold(path)
                 except NoNode:
                     raise NoSuchRecord(f"there is no record {directory}", directory) from None
                 except ServiceUnavailable as error:
@@ -150,17 +150,17 @@ class MemberSession:
                         raise
                     problem = error
                 else:
-                    if right.session == session:
-                        return ZooKeeperMember(self.rights, right)
-                    self.rights.forget(right)
-                    self.rights.disown(path)
+                    if owned.session == session:
+                        return ZooKeeperEphemeral(self.nodes, owned)
+                    self.nodes.forget(owned)
+                    self.nodes.disown(path)
                     continue
             failures = await self._pacer.after_failure(f"creating an ephemeral node in {directory}", problem, failures)
             await self._drop_forgotten(directory)
 
     async def _drop_forgotten(self, directory: str) -> None:
         """Delete this session's ephemeral nodes in a directory that no caller owns."""
-        async with self._entering.setdefault(directory, asyncio.Lock()):
+        async with self._creating.setdefault(directory, asyncio.Lock()):
             try:
                 names, _ = await self.zk.children(directory)
             except NoNode:
@@ -168,19 +168,19 @@ class MemberSession:
             for name in names:
                 path = f"{directory}/{name}"
                 stat = await self.zk.exists(path)
-                if stat is not None and self.zk.owns(stat) and not self.rights.knows(path):
-                    self.rights.disown(path)
+                if stat is not None and self.zk.owns(stat) and not self.nodes.knows(path):
+                    self.nodes.disown(path)
 
 
-class ZooKeeperMember:
+class ZooKeeperEphemeral:
     """A handle on an ephemeral znode of the record tree (implements `EphemeralNode`)."""
 
-    def __init__(self, members: Rights, right: Right) -> None:
-        self.path = right.path
-        self.session = right.session.id
-        self.lost = right.lost
-        self._members = members
-        self._right = right
+    def __init__(self, nodes: OwnedNodes, owned: OwnedNode) -> None:
+        self.path = owned.path
+        self.session = owned.session.id
+        self.lost = owned.lost
+        self._nodes = nodes
+        self._owned = owned
 
     async def leave(self) -> None:
-        await self._members.release(self._right)
+        await self._nodes.release(self._owned)
