@@ -39,7 +39,7 @@ READERS = {
     "broker/metrics.py": "when the process began, for display",
     "broker/retention.py": "when to purge next, at most one max_age later; the bookies' clocks decide what expires",
     "broker/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
-    "cli/shell/autorecovery.py": "when checks of the auditor count as long ago, because an operator says so",
+    "administration/low_level.py": "when checks of the auditor count as long ago, because an operator says so",
     "client/client.py": "a ledger's time of creation, for display",
     "doctor/inspection.py": "how long a ledger has been open or marked, for display",
     "bookie/storage/gc/store_guard.py": "a lower bound of its own sequence number; names a hold",
