@@ -123,12 +123,15 @@ class Module:
         self.function_lengths = []  # (name, lines without the docstring)
         self.defined = set()  # names of functions, classes, variables and attributes of `self`
         self.private_uses = []  # (line, last name of the object, attribute), except on `self`
+        self.driver_uses = []  # lines that take a metadata driver from another object
         self.annotations = []  # (variable, a name in its type)
         self.origins = {}  # imported name -> our package that it comes from
         tree = ast.parse(source or path.read_text())
         self.documented = not tree.body or bool(ast.get_docstring(tree))
         for node in ast.walk(tree):
             self._collect_members(node)
+            if isinstance(node, ast.Attribute) and node.attr == "driver" and last_name(node.value) != "self":
+                self.driver_uses.append(node.lineno)
             if isinstance(node, ast.Import):
                 self.imports += [(node.lineno, tuple(alias.name.split("."))) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
@@ -330,3 +333,25 @@ def test_no_data_is_run_as_code(modules):
     (use,) = (use for module in modules for use in module.uses(unsafe, {"eval", "exec"}))
     assert use.startswith("spark/jobs/running.py:")
     assert use.endswith("imports pickle")
+
+
+FRONT_ENDS = ("cli/", "admin/api/", "console/")
+USERS_OF_THE_DRIVER = ("cli/session.py", "cli/shell/offline/")
+"""The first opens a command's connection. The offline tools work on the files of a stopped bookie."""
+METADATA_WITHOUT_A_DRIVER = {
+    "uri", "configured_service_uri", "formats", "ledger_metadata", "local_server", "BookieServiceInfo", "Endpoint",
+    "check_path", "concurrently", "gather_bounded",
+}  # fmt: skip
+
+
+def test_commands_routes_and_the_console_leave_the_metadata_driver_to_admin(modules):
+    found = []
+    for module in modules:
+        if module.path.startswith(FRONT_ENDS) and not module.path.startswith(USERS_OF_THE_DRIVER):
+            found += [f"{module.path}:{line} uses a driver" for line in module.driver_uses]
+            found += [
+                f"{module.path}:{line} imports {'.'.join(name)}"
+                for line, name in module.imports
+                if name[:2] == ("bookkeeper", "metadata") and METADATA_WITHOUT_A_DRIVER.isdisjoint(name)
+            ]
+    assert not found, "add an operation to `Admin` instead:\n" + "\n".join(found)
