@@ -9,13 +9,12 @@ from typing import Annotated
 import typer
 
 from ..console.service import ConsoleOptions, serve_console
-from ..metadata import open_driver
 from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..streams.internal import parse_namespace
 from . import output
 from .options import duration_option, grouped
-from .session import stoppable
+from .session import check_address, stoppable
 from .settings import ClusterOptions
 
 DEFAULTS = ConsoleOptions()
@@ -52,7 +51,7 @@ def console(
     options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval)
 
     async def main(runtime: Runtime) -> None:
-        open_driver(uri, runtime, config.client_settings())  # a bad address or a missing extra must not be retried
+        check_address(uri, runtime, config.client_settings())  # a bad address or a missing extra must not be retried
         for where in options.namespaces:
             (check_path if where.startswith("/") else parse_namespace)(where)
         with stoppable(signal.SIGHUP) as stop:

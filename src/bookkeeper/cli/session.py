@@ -178,6 +178,11 @@ async def driver_of(
         await driver.close()
 
 
+def check_address(uri: str, runtime: Runtime, config: StoreSettings) -> None:
+    """Raise `ConfigurationError` if `uri` is invalid or its store needs a missing extra. Connects to nothing."""
+    open_driver(uri, runtime, config)
+
+
 def _quiet_libraries() -> None:
     """Silence kazoo's log of connection attempts, because the command reports the outcome."""
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
