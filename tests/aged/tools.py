@@ -173,11 +173,12 @@ def views(runtime):
 
 
 async def console(cluster, _=None):
-    """Start a console, and return its views once it has scanned the ledgers."""
+    """Start a console, and return its views once it has checked the ledgers and streams."""
     monitor, found = views(cluster.runtime)
     monitor.start()
-    await asyncio.sleep(1)
-    assert monitor.scan.finished is not None
+    async with asyncio.timeout(60):
+        while None in (monitor.scan.finished, monitor.stream_pass.finished):
+            await asyncio.sleep(1)
     return found
 
 
