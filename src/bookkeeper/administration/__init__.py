@@ -4,10 +4,14 @@ from ..autorecovery.diagnosis import Findings, Verdict
 from ..autorecovery.manual import LedgerOutcome
 from ..autorecovery.renames import Renamed
 from ..autorecovery.unrecoverable import Loss
+from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
 from .admin import Admin, connect_admin
+from .backup.files import BackupInfo, verify_backup
+from .backup.operations import RestorePlan, RestoreResult, ResumeGcPlan
 from .bookies import Assignment, BookieAddress, BookieState, BookieStatus, SettingsResult
 from .cluster import ClusterIdentity, ClusterStatus
+from .diagnosis.operations import Diagnosis
 from .ledgers import DeletionPlan, EntryDiagnosis, ListedLedger
 from .losses import LossPlan
 from .progress import Progress
@@ -17,6 +21,7 @@ from .repair import RepairMark, RepairStatus
 __all__ = [
     "Admin",
     "Assignment",
+    "BackupInfo",
     "BookieAddress",
     "BookieServiceInfo",
     "BookieState",
@@ -26,7 +31,9 @@ __all__ = [
     "ClusterIdentity",
     "ClusterStatus",
     "DeletionPlan",
+    "Diagnosis",
     "EntryDiagnosis",
+    "Finding",
     "Findings",
     "LedgerOutcome",
     "ListedLedger",
@@ -38,7 +45,12 @@ __all__ = [
     "Renamed",
     "RepairMark",
     "RepairStatus",
+    "RestorePlan",
+    "RestoreResult",
+    "ResumeGcPlan",
     "SettingsResult",
+    "Severity",
     "Verdict",
     "connect_admin",
+    "verify_backup",
 ]

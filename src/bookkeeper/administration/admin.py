@@ -16,6 +16,7 @@ from ..client.arguments import wrong_type
 from ..client.client import BookKeeper, connect
 from ..client.opening import Opening
 from ..config import ServerConfiguration
+from ..errors import MetadataStoreError, NotInitialized
 from ..metadata import configured_service_uri, open_driver
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
@@ -56,35 +57,26 @@ def connect_admin(
 
     async def open_admin() -> Admin:
         address = uri if uri is not None else configured_service_uri(settings)
-        if metadata_only:
-            context = await _open_store(address, settings, runtime or RealRuntime())
-            admin = admin_for(context)
-            admin._close = context.driver.close
-        else:
-            client = await connect(address, config=settings.system_client_settings(), runtime=runtime)
-            admin = Admin(client, config=settings)
-            admin._close = client.close
-            try:
-                async with admin._context.store_timeout():
-                    await admin._context.require_cluster()
-            except BaseException:
-                await client.close()
-                raise
-        return admin
+        return await (_open_store if metadata_only else _open_cluster)(address, settings, runtime or RealRuntime())
 
     return Opening(open_admin(), "connect_admin")
 
 
-async def _open_store(uri: str, settings: ServerConfiguration, runtime: Runtime) -> AdminContext:
-    driver = open_driver(uri, runtime, settings)
-    context = AdminContext(runtime, settings, uri, driver, settings.client_settings().metadataTimeoutSec)
+async def _open_cluster(uri: str, settings: ServerConfiguration, runtime: Runtime) -> Admin:
     try:
-        async with context.store_timeout():
-            await driver.open(create=True)
-    except BaseException:
-        await driver.close()
+        client = await connect(uri, config=settings.system_client_settings(), runtime=runtime)
+    except MetadataStoreError as error:
+        if isinstance(error.__cause__, NotInitialized):
+            raise error.__cause__ from None
         raise
-    return context
+    admin = Admin(client, config=settings)
+    return await admin._own(client.close, admin._context.require_cluster)
+
+
+async def _open_store(uri: str, settings: ServerConfiguration, runtime: Runtime) -> Admin:
+    driver = open_driver(uri, runtime, settings)
+    admin = admin_for(AdminContext(runtime, settings, uri, driver, settings.client_settings().metadataTimeoutSec))
+    return await admin._own(driver.close, lambda: driver.open(create=True))
 
 
 class Admin(Diagnostics, Backups):
@@ -123,6 +115,17 @@ class Admin(Diagnostics, Backups):
         self.low_level = LowLevel(context)
         """Edits cookies and other raw metadata, as Java's admin shell does."""
         self._close: Callable[[], Awaitable[None]] | None = None
+
+    async def _own(self, close: Callable[[], Awaitable[None]], prepare: Callable[[], Awaitable[None]]) -> Self:
+        """Take over a connection that `close` closes, and finish opening it with `prepare`."""
+        self._close = close
+        try:
+            async with self._context.store_timeout():
+                await prepare()
+        except BaseException:
+            await close()
+            raise
+        return self
 
     @property
     def client(self) -> BookKeeper:

@@ -108,7 +108,7 @@ async def require_cluster(driver: MetadataDriver, address: str) -> None:
     if not await driver.admin.exists():
         raise NotInitialized(
             f"there is no cluster in the metadata store {address}: check the URI, or create one with "
-            "`bookkeeper shell initnewcluster`"
+            "`bookkeeper metadata init`"
         )
 
 

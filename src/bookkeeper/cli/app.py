@@ -59,7 +59,7 @@ SUBJECTS = {
     },
     "Kafka clients": {
         "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
-        "group": CommandInfo("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
+        "group": CommandInfo("topics", "group_app", "List, inspect, reset and delete Kafka consumer groups."),
         "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
         "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
     },

@@ -20,7 +20,7 @@ import bookkeeper
 
 from ..client.client import BookKeeper
 from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
-from ..errors import NotInitialized, StalePlanError
+from ..errors import StalePlanError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
@@ -141,17 +141,10 @@ async def open_session(
             if await session.admin.cluster.identity() != where.identity:
                 raise StalePlanError(f"{where.identity} was replaced while this command ran; nothing was changed")
         elif access is Access.METADATA:
+            from ..administration.context import require_cluster
+
             await require_cluster(driver, uri)
         yield session
-
-
-async def require_cluster(driver: MetadataDriver, address: str) -> None:
-    """Raise `NotInitialized` if the metadata store has no cluster."""
-    if not await driver.admin.exists():
-        raise NotInitialized(
-            f"there is no cluster in the metadata store {address}: check the URI, or create one with "
-            "`bookkeeper shell initnewcluster`"
-        )
 
 
 def connect(

@@ -7,9 +7,7 @@ from contextlib import AsyncExitStack
 
 from ...administration import Admin
 from ...autorecovery.daemon import connected
-from ...client.client import BookKeeper
 from ...config import ServerConfiguration
-from ...metadata.api import MetadataDriver
 from ...runtime import Runtime
 
 
@@ -30,11 +28,6 @@ class Access:
                 _, client = await self._held.enter_async_context(connected(self._runtime, self._config))
                 self._admin = Admin(client, config=self._config)
             return self._admin
-
-    async def open(self) -> tuple[MetadataDriver, BookKeeper]:
-        """Return the driver and the client of the shared `Admin`."""
-        client = (await self.admin()).client
-        return client.context.driver.unwrapped, client
 
     async def close(self) -> None:
         await self._held.aclose()

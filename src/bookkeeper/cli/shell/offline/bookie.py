@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ....administration.context import require_cluster
 from ....bookie.file_names import LEDGERS, LOCATIONS, VERSION_FILE, current
 from ....bookie.node.directories import Directories
 from ....bookie.node.identity import Identity, identify
@@ -26,7 +27,7 @@ from ....runtime import Runtime
 from ....types import BookieId, LedgerState
 from ...directory_lock import exclusive
 from ...output import execute, print_notice, progress_bar
-from ...session import driver_of, require_cluster
+from ...session import driver_of
 
 SHOWN_CHARACTERS = 60
 """The number of trailing characters of a file name shown in a progress line."""

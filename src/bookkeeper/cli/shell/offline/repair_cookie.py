@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from ....administration.context import require_cluster
 from ....bookie.offline.cookie_repair import plan_repair
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import print_json, print_line
-from ...session import require_cluster
 from ...settings import ConfOption, Sources
 from ..bookie_files import required
 from .bookie import announce_files, execute_exclusively, open_bookie
