@@ -1,4 +1,4 @@
-"""Why ledgers still depend on a bookie that is being decommissioned. Changes nothing."""
+"""Explains why ledgers still depend on a bookie that is being decommissioned. Changes nothing."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from .repair import Repair
 from .salvage import beyond_recovery
 
 PROBED_ENTRIES = 256
-"""Entries of a ledger that one call reads in search of an unreadable one."""
+"""The number of a ledger's entries that one call reads while searching for an unreadable one."""
 
 
 class Blockers:
-    """Diagnoses ledgers a little at a time, so that the caller notices soon when they are repaired."""
+    """Finds what blocks the re-replication of a bookie's ledgers. Each call does a bounded amount of work."""
 
     def __init__(self, driver: MetadataDriver, repair: Repair, bookie: BookieId) -> None:
         self._driver = driver
@@ -30,7 +30,7 @@ class Blockers:
     async def reason(self, ledger_id: int) -> str:
         """Return what blocks a ledger and the remedy, or "" if nothing was found yet. Raises `MetadataError`."""
         if not await self._driver.underreplication.is_enabled():
-            return "autorecovery is disabled; run `bookkeeper shell autorecovery -enable`"
+            return "autorecovery is disabled; run `bookkeeper repair resume`"
         if await self._driver.auditor.current() is None:
             return "no autorecovery process is running; start `bookkeeper autorecovery`"
         try:

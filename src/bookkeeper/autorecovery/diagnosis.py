@@ -1,6 +1,6 @@
 """Diagnoses why an entry can or cannot be read, from the responses of its bookies.
 
-Nothing is changed: no ledger is fenced, no writer disturbed. The verdict is a pure function of what was seen.
+It changes nothing, and fences no writer. The verdict is a pure function of the collected findings.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Witness:
     bookie: BookieId
     registration: Registration
     status: CopyStatus | None
-    """What is wrong with its copy; None: it is good."""
+    """The defect of its copy, or None if the copy is good."""
     detail: str = ""
 
     @property
@@ -53,7 +53,7 @@ class Verdict:
     readable: bool
     summary: str
     advice: str = ""
-    """What to do; empty: nothing."""
+    """The remedy, or empty if none is needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +62,20 @@ class Findings:
 
     metadata: LedgerMetadata
     last_confirmed: int | None
-    """Of a ledger that is not closed, as its bookies say; None: too few of them answered."""
+    """The last add confirmed of an open ledger. None if it is closed, or too few bookies responded."""
     marked: Sequence[str]
     """Bookies whose copies are marked for repair."""
     entry_id: int | None
-    """None: the ledger has no entries that one could ask for."""
+    """The entry that was checked, or None if the ledger has no confirmed entry."""
     witnesses: Sequence[Witness] = ()
 
 
 async def collect_findings(
     driver: MetadataDriver, client: BookKeeper, ledger_id: int, entry_id: int | None = None
 ) -> Findings:
-    """Ask every bookie of an entry for its copy. `entry_id`: None for the last one.
+    """Read an entry, by default the last one, from every bookie of its write set.
 
-    Raises `NoSuchLedgerOnMetadataError`, and what the metadata store raises.
+    Raises `NoSuchLedgerOnMetadataError`, `MetadataError`.
     """
     metadata = await client.get_ledger_metadata(ledger_id)
     confirmed = None if metadata.closed else await _last_confirmed(client, ledger_id)
@@ -188,4 +188,4 @@ def _readable(findings: Findings, entry_id: int, good: Sequence[BookieId], bad: 
     marked = [each.bookie for each in bad if each.bookie in findings.marked]
     if marked:
         return Verdict(True, fewer, "it is marked for repair: check that `bookkeeper autorecovery` is running")
-    return Verdict(True, fewer, "start autorecovery and run `bookkeeper shell triggeraudit`")
+    return Verdict(True, fewer, "start autorecovery and run `bookkeeper repair audit`")

@@ -1,19 +1,15 @@
-"""Which bookies are lost, and when an audit is due. No I/O (spec autorecovery-admin §3.3, §3.4).
+"""Decides when the loss of bookies calls for an audit. No I/O (spec autorecovery-admin §3.3, §3.4).
 
-Theory of operation
-
-- A bookie is *available* while it is registered, for writes or for reads only. One that was available and is not is
-  *missed*. A bookie that restarts is soon back: so while a single one is missed, the audit waits for
-  `lostBookieRecoveryDelay`. When it returns meanwhile, nothing was lost. When a second one is missed, the audit is due
-  at once.
-- A bookie that has left and that no ledger names is *departed*. It counts for none of these decisions.
-- An audit looks at all bookies, whichever was missed.
-- An audit is *owed* from when it is due until it has come to its end; the first one from the start. One that failed is
-  still owed. What comes and goes meanwhile does not put it off: it would be forgotten if who left last came back.
-- When more than half of the cluster's bookies are not there, it is more likely that the auditor, or a network, is cut
-  off than that they are lost; and there would not be enough left to copy to. Then an audit that comes from a change
-  marks nothing and says so. It is `declined`: its losses are missed anew at the next change, and an operator's
-  `triggeraudit` is carried out in any case. Java's auditor marks everything.
+- A bookie is *available* while it is registered as writable or read-only, and *missing* once it stops being so. One
+  missing bookie may only be restarting, so the audit waits for `lostBookieRecoveryDelay`, and is cancelled if the
+  bookie returns. A second missing bookie makes the audit due at once.
+- A bookie that has left and that no ledger names has *departed*, and is ignored.
+- Every audit checks all bookies, whichever one triggered it.
+- An audit is *pending* from when it is due until it completes, and the first is pending from the start. A failed audit
+  stays pending. Bookies that come and go meanwhile do not postpone it, because their return would then cancel it.
+- If more than half of the bookies are absent, a network partition is more likely than their loss, and too few are left
+  to copy to. An automatic audit is then *declined*: it marks nothing, and the bookies count as missing again at the
+  next change. An audit that an operator requests always runs. Java's auditor marks everything.
 """
 
 from __future__ import annotations
@@ -26,51 +22,51 @@ from ..types import BookieId
 
 
 class Due(Enum):
-    """What is to be done about the audit."""
+    """The action that the auditor must take on its audit schedule."""
 
     NOTHING = "nothing"
-    """What was planned before stays planned."""
+    """Keep the current schedule."""
     NOW = "now"
-    """Audit at once; what was planned is done with it."""
+    """Audit at once, in place of any scheduled audit."""
     LATER = "later"
-    """Plan an audit for when the delay is over, instead of what was planned."""
+    """Schedule an audit for the end of the delay, replacing any scheduled one."""
     NEVER = "never"
-    """Drop what was planned."""
+    """Cancel the scheduled audit."""
 
 
 class Losses:
-    """What an auditor knows of bookies that come and go, and whether an audit is owed."""
+    """Tracks which bookies are missing, and decides when the auditor must run an audit."""
 
     def __init__(self, known: Collection[BookieId], delay: int) -> None:
-        """`known`: all that belong to the cluster, so that one which is gone already is missed. `delay`: seconds."""
+        """`known` lists the cluster's bookies, so that one that is already down counts as missing."""
         self._known = frozenset(known)
-        """Those the last audit saw, and those seen since."""
+        """The bookies that were available at the last audit, or at any time since."""
         self.missed: frozenset[BookieId] = frozenset()
-        """Those of them that are not available."""
+        """The known bookies that are not available now."""
         self._planned = False
-        self._owed = True
+        self._pending = True
         self.delay = delay
-        """Seconds."""
+        """The seconds to wait before auditing for a single missing bookie."""
 
     @property
     def planned(self) -> bool:
-        """Whether an audit waits for the delay to pass."""
+        """Whether an audit is scheduled for the end of the delay."""
         return self._planned
 
     def absent(self, available: Collection[BookieId]) -> frozenset[BookieId]:
-        """The bookies that `changed` would miss."""
+        """Return the known bookies that are not in `available`, without recording anything."""
         return self._known.difference(available)
 
     def forget(self, departed: Collection[BookieId]) -> None:
-        """These bookies hold nothing, so their absence is no loss."""
+        """Stop tracking bookies that hold no data, because their absence is not a loss."""
         self._known = self._known.difference(departed)
 
     def changed(self, available: Collection[BookieId]) -> Due:
-        """The available bookies are these now."""
+        """Record a new set of available bookies, and return how the audit schedule changes."""
         here = frozenset(available)
         self._known |= here
         before, self.missed = self.missed, self._known - here
-        if self._owed:
+        if self._pending:
             return Due.NOTHING
         if not self.missed:
             dropped, self._planned = self._planned, False
@@ -83,50 +79,50 @@ class Losses:
         return Due.LATER
 
     def delay_set(self, delay: int) -> Due:
-        """The delay was written, if only with the value it had: that is how operators ask for an audit."""
+        """Record a write of the delay. Writing 0 or the current value is how operators request an audit."""
         before, self.delay = self.delay, delay
         if delay in (0, before):
             return self._now()
         return Due.LATER if self._planned else Due.NOTHING
 
     def begun(self) -> None:
-        """An audit begins, whatever it was planned for. It is owed until `audited` or `declined`."""
+        """Record that an audit has started. It stays pending until `audited` or `declined` is called."""
         self._now()
 
     def audited(self, available: Collection[BookieId]) -> None:
-        """The audit came to its end. It took these bookies for available, and marked what others should have."""
+        """Record a completed audit, which marked the ledgers of every bookie that is not in `available`."""
         self._known = frozenset(available)
         self.missed = frozenset()
-        self._owed = False
+        self._pending = False
 
     def declined(self) -> None:
-        """The audit marked nothing, because too many of the cluster's members were gone to believe it.
+        """Record that an audit marked nothing, because implausibly many bookies were absent.
 
-        The losses stay: those who are gone at the next change are missed then.
+        The bookies stay known, so those that are still absent count as missing at the next change.
         """
-        self._owed = False
+        self._pending = False
 
     def _now(self) -> Due:
         self._planned = False
-        self._owed = True
+        self._pending = True
         return Due.NOW
 
 
 @dataclass(frozen=True, slots=True)
 class Outlook:
-    """Whether what is seen of a cluster may be believed."""
+    """The number of absent bookies, from which the auditor judges whether it is partitioned from the cluster."""
 
     members: int
-    """Bookies that belong to it."""
+    """The number of bookies in the cluster."""
     absent: int
-    """Those of them that are not available."""
+    """The number of them that are not available."""
 
     @property
     def plausible(self) -> bool:
-        """Whether so many may be lost."""
+        """Whether at most half of the bookies are absent, so that they may really be lost."""
         return self.absent * 2 <= self.members
 
 
 def outlook(members: Collection[BookieId], available: Collection[BookieId]) -> Outlook:
-    """What is seen of the cluster."""
+    """Count the cluster's bookies, and those among them that are not available."""
     return Outlook(len(members), sum(bookie not in available for bookie in members))

@@ -1,13 +1,11 @@
-"""Putting another id in a bookie's place in the records of ledgers (spec autorecovery-admin §7.3).
+"""Replaces a bookie's id in the ledger metadata (spec autorecovery-admin §7.3).
 
-Theory of operation
+A bookie that moves to another address, or switches from IP addresses to host names, keeps its entries under a new id.
+No entry is copied here. For a bookie that lost its data, renaming would only make its ledgers look fully replicated:
+use `manual.Recovery` instead.
 
-A bookie that is moved to another address, or goes from addresses to host names, keeps its entries and gets another id.
-Then the records must say so. No entry is copied: of a bookie that lost its entries this makes ledgers that only look
-whole, and `recover` is what is wanted.
-
-Each record is changed by compare-and-set, in all of its ensembles. A record of which one ensemble names both ids is
-left alone: an entry of it would count two copies on one bookie.
+Each ledger is updated by compare-and-set, in all of its ensembles. A ledger with both ids in one ensemble is skipped,
+because two of its replicas would be on one bookie.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ class Renamed:
 
 
 def renamed(record: LedgerMetadata, old: BookieId, new: BookieId) -> LedgerMetadata:
-    """The record with the new id in the place of the old one."""
+    """Return a ledger's metadata with `old` replaced by `new` in every ensemble."""
     for first, ensemble in record.ensembles.items():
         if old in ensemble:
             record = record.with_ensemble(first, [new if bookie == old else bookie for bookie in ensemble])
@@ -50,18 +48,17 @@ def renamed(record: LedgerMetadata, old: BookieId, new: BookieId) -> LedgerMetad
 
 
 def clashes(record: LedgerMetadata, old: BookieId, new: BookieId) -> bool:
-    """Whether one ensemble names both."""
+    """Whether an ensemble of the ledger contains both bookie ids."""
     return any(old in ensemble and new in ensemble for ensemble in record.ensembles.values())
 
 
 class Renaming:
-    """One id for another, in all records or in the first ones that are looked at."""
+    """Replaces one bookie id with another in the metadata of all ledgers."""
 
     def __init__(
         self, driver: MetadataDriver, old: BookieId, new: BookieId, *, pace: RateLimit, at_once: int, dry_run: bool
     ) -> None:
-        """`pace`: records that are changed in a second. `at_once`: records that are read side by side. `dry_run`:
-        change nothing, and count what would be changed."""
+        """`pace` limits the updates per second, and `at_once` the concurrent reads. `dry_run` only counts."""
         self._driver = driver
         self._old = old
         self._new = new
@@ -70,22 +67,22 @@ class Renaming:
         self._dry_run = dry_run
         self.report = Renamed()
 
-    async def run(self, limit: int | None, said: Callable[[Renamed], None]) -> Renamed:
-        """Go through the ledgers, or the first `limit` of them; `said` is told after each. Raises `MetadataError`."""
+    async def run(self, limit: int | None, progress: Callable[[Renamed], None]) -> Renamed:
+        """Update all ledgers, or the first `limit`, and call `progress` after each. Raises `MetadataError`."""
         if not self._dry_run and not await dependent_ledgers(self._driver, self._new):
             await free_id(self._driver, self._new, successor=self._old)
         async with aclosing(batches(self._driver.ledgers, self._at_once)) as found:
             async for ledgers in found:
                 left = len(ledgers) if limit is None else limit - self.report.issued
-                for outcome in await asyncio.gather(*map(self._one, ledgers[:left]), return_exceptions=True):
+                for outcome in await asyncio.gather(*map(self._update, ledgers[:left]), return_exceptions=True):
                     if outcome is not None:
                         raise outcome
-                    said(self.report)
+                    progress(self.report)
                 if limit is not None and self.report.issued >= limit:
                     break
         return self.report
 
-    async def _one(self, ledger_id: int) -> None:
+    async def _update(self, ledger_id: int) -> None:
         self.report = replace(self.report, issued=self.report.issued + 1)
         try:
             found = await self._driver.ledgers.read(ledger_id)

@@ -39,13 +39,13 @@ from .survivors import Survivors
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The state of a ledger that cannot be completed."""
+    """The entries that an unrecoverable ledger would lose, with the causes."""
 
     ledger_id: int
     last_entry_id: int = -1
     """The ledger's end, or else its highest surviving entry."""
     end_unknown: bool = False
-    """Whether it must be closed there, although later entries may have been acknowledged."""
+    """Whether the ledger must be closed at `last_entry_id`, although later entries may have been acknowledged."""
     entries: Sequence[int] = ()
     """The ids up to `last_entry_id` that have no copy."""
     outsiders: Sequence[BookieId] = ()
@@ -67,7 +67,7 @@ class Unrecoverable:
         self._gone = {each.rstrip("/") for each in gone}
 
     async def find(self) -> AsyncGenerator[Loss, None]:
-        """Yield the ledgers that cannot be completed. Bookies are asked only about those that give a reason for it."""
+        """Yield the unrecoverable ledgers. Only ledgers whose metadata suggests a loss are surveyed."""
         running = await self._repair.available()
         sound = running.difference(await refilling_bookies(self._driver))
         stuck = {each for health in (await read_health(self._driver, running)).values() for each in health.unrestored}

@@ -28,7 +28,7 @@ def authority(endpoint: Endpoint) -> str:
 
 
 class HttpClient:
-    """Uses one connection per request."""
+    """Sends HTTP requests, each on a new connection."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, timeout: float) -> None:
         self._runtime = runtime

@@ -1,7 +1,7 @@
-"""One HTTP connection: bytes in, one request at a time, bytes out. `h11` knows the protocol.
+"""Serves one HTTP connection, one request at a time, using `h11` for the protocol.
 
-While a request is served nothing more is read. A request that is too large, or is none, is answered and ends the
-connection; so does one that arrives too slowly (`AdminServer` checks that).
+Reading pauses while a request is served. A request that is malformed, too large or too slow gets an error response,
+and ends the connection.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .messages import BadBodyError, Handler, Reply, request_of, text
 log = logging.getLogger(__name__)
 
 MOST_HEADER_BYTES = 64 << 10
-"""Of a request without its body."""
+"""The size limit of a request's line and headers."""
 MOST_BODY_BYTES = 1 << 20
 MOST_BODY_CHUNKS = 4096
 """Each chunk costs time on the bookie's event loop, however small it is."""
@@ -29,11 +29,11 @@ Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 
 class TooLargeError(BookKeeperError):
-    """A request has more bytes than are taken."""
+    """A request exceeds a size limit."""
 
 
 class AdminConnection(asyncio.Protocol):
-    """The server's side."""
+    """The server side of an HTTP connection."""
 
     def __init__(self, answer: Handler, spawn: Spawn, ended: Callable[[AdminConnection], None]) -> None:
         self._answer = answer
@@ -48,9 +48,9 @@ class AdminConnection(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._writable.set()
         self.serving: asyncio.Task[None] | None = None
-        """The request that is served now."""
+        """The task that is handling the current request, if any."""
         self.quiet_ticks = 0
-        """Checks by the server since the last response."""
+        """The number of the server's idle checks since the last response."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -70,14 +70,14 @@ class AdminConnection(asyncio.Protocol):
         self._writable.set()
 
     def data_received(self, data: bytes) -> None:
-        self._go_on(data)
+        self._parse(data)
 
     def eof_received(self) -> bool:
-        self._go_on(b"")
+        self._parse(b"")
         return self.serving is not None
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         if self._transport is not None:
             self._transport.close()
 
@@ -88,8 +88,8 @@ class AdminConnection(asyncio.Protocol):
         else:
             self.close()
 
-    def _go_on(self, data: bytes | None = None) -> None:
-        """Take what was received, up to the end of a request."""
+    def _parse(self, data: bytes | None = None) -> None:
+        """Parse the received data until a request is complete."""
         try:
             if data is not None:
                 self._http.receive_data(data)
@@ -125,7 +125,7 @@ class AdminConnection(asyncio.Protocol):
             self.serving = self._spawn(self._serve())
 
     async def _serve(self) -> None:
-        """Answer the request that is there."""
+        """Handle a complete request, and send the response."""
         got, body = self._request, bytes(self._body)
         assert got is not None
         headers = {name.decode("ascii"): value.decode("latin-1") for name, value in got.headers}
@@ -148,7 +148,7 @@ class AdminConnection(asyncio.Protocol):
             return
         self._http.start_next_cycle()
         self._transport.resume_reading()
-        self._go_on()
+        self._parse()
 
     def _refuse(self, reply: Reply) -> None:
         if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):

@@ -1,4 +1,4 @@
-"""Requests and answers of the HTTP API, as endpoints see them (spec autorecovery-admin §9.1)."""
+"""The parsed requests and the responses that HTTP handlers work with (spec autorecovery-admin §9.1)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ JSON = "application/json"
 
 MAX_PARAMETERS = 100
 MAX_FORM_BYTES = 16 << 10
-"""A form is decoded on the bookie's event loop."""
+"""The size limit of a form, which is small because it is decoded on the bookie's event loop."""
 MAX_ID = 2**63 - 1
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,19}")
@@ -27,23 +27,23 @@ class BadBodyError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request."""
+    """A parsed HTTP request."""
 
     method: str
     path: str
-    """Decoded, without query; without slashes that are repeated or at its end."""
+    """The decoded path, without the query and without repeated or trailing slashes."""
     parameters: Mapping[str, str] = field(default_factory=dict)
-    """Of the query, and of a form in the body; of those given twice the last one."""
+    """The parameters of the query and of a form in the body. The last value of a repeated one counts."""
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """By lower-case name."""
+    """The headers, by lower-case name."""
     peer: str = ""
     """The client's address."""
     has_certificate: bool = False
     """Whether the client presented a trusted certificate."""
 
     def integer(self, name: str, default: int = 0, *, minimum: int = 0) -> int:
-        """A decimal parameter that fits a signed 64-bit integer. Raises `BadBodyError`."""
+        """Parse a parameter as a signed 64-bit integer. Raises `BadBodyError`."""
         given = self.parameters.get(name)
         if given is None:
             return default
@@ -56,7 +56,7 @@ class Request:
         return self.parameters.get(name) == "true"
 
     def json_object(self) -> dict[str, Any]:
-        """The body. Raises `BadBodyError`."""
+        """Parse the body as a JSON object. Raises `BadBodyError`."""
         try:
             found = json.loads(self.body)
         except (ValueError, RecursionError):
@@ -87,13 +87,13 @@ def _parameters(encoded: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One answer."""
+    """An HTTP response."""
 
     status: int
     body: bytes = b""
     content_type: str | None = None
     allow: str | None = None
-    """Methods, for 405."""
+    """The value of the `Allow` header of a 405 response."""
     headers: tuple[tuple[str, str], ...] = ()
 
 
@@ -101,17 +101,17 @@ Handler = Callable[[Request], Awaitable[Reply]]
 
 
 def text(body: str, status: int = 200) -> Reply:
-    """Plain text, without a type, as Java sends it."""
+    """Return a plain text response without a content type, as Java sends it."""
     return Reply(status, body.encode(errors="backslashreplace"))
 
 
 def as_json(value: object, status: int = 200) -> Reply:
-    """JSON for people and programs."""
+    """Return a JSON response."""
     return Reply(status, json.dumps(value, indent=2, separators=(",", " : ")).encode(), JSON)
 
 
 def truth(value: object, default: bool) -> bool:
-    """A member that is a boolean or, as the documents of Java's API show it, a string. Raises `BadBodyError`."""
+    """Parse a JSON boolean, which Java's API also accepts as a string. Raises `BadBodyError`."""
     if value is None:
         return default
     if isinstance(value, bool):

@@ -1,7 +1,7 @@
-"""Which endpoint a request is for (spec autorecovery-admin §9.1).
+"""Dispatches HTTP requests to their handlers (spec autorecovery-admin §9.1).
 
-A path takes GET, PUT, POST and DELETE, and its endpoint says which of them it means; other methods are 405. What nobody
-is there for is 404, with a page as Java has it. An endpoint that fails is 500, and the reason is in the log.
+GET, PUT, POST and DELETE reach a path's handler, which decides which of them it supports; other methods get 405. An
+unknown path gets Java's 404 page. A handler's failure is logged, and gets 500.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FAILED = text("Internal Server Error", 500)
 
 
 class Routes:
-    """Endpoints by path."""
+    """Checks each request's origin and credentials, and dispatches it by path."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Routes:
         self._handlers = handlers
 
     async def answer(self, request: Request) -> Reply:
-        """Of the endpoint, or why there is none. Raises nothing but cancellation."""
+        """Return the handler's response, or an error response. Raises only if it is cancelled."""
         handler = self._handlers.get(request.path)
         if handler is None:
             return NOT_FOUND

@@ -1,7 +1,6 @@
 """The HTTP server of a bookie or of an autorecovery process (spec autorecovery-admin §9.1).
 
-It has a port of its own and few connections: it is for people, scripts and whoever collects metrics. A bookie is served
-by `bookie.server.service`.
+It has its own port, and accepts few connections, because it serves only operators, scripts and metrics collectors.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from .tls import TlsStarter
 log = logging.getLogger(__name__)
 
 MOST_CONNECTIONS = 100
-"""At once; more are closed."""
+"""The limit on concurrent connections. Further ones are closed."""
 LOOK_SECONDS = 15.0
-QUIET_LOOKS = 4
-"""A connection on which no complete request came for so many looks, and nothing is served, is closed."""
+IDLE_CHECKS = 4
+"""A connection is closed after this many idle checks without a complete request."""
 
 
 class AdminServer:
-    """Listens, from `start` to `close`."""
+    """An HTTP server that listens from `start` until `close`."""
 
     def __init__(self, runtime: Runtime, routes: Routes, tls: TlsContext | None = None) -> None:
         self.tls = tls
@@ -44,7 +43,7 @@ class AdminServer:
         return self._listener.port
 
     async def start(self, host: str, port: int, remedy: str = "set another port, or httpServerEnabled=false") -> None:
-        """Raises `OSError`, with what to do."""
+        """Start listening. Raises `OSError`, with the remedy in its message."""
         address = None if host in ("", "0.0.0.0") else host
         try:
             self._listener = await self._runtime.network.listen(address, port, self._connected)
@@ -57,7 +56,7 @@ class AdminServer:
         log.info("%s API listening on %s:%d", "HTTPS" if self.tls else "HTTP", host, self.port)
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Stop listening, and close all connections. Idempotent."""
         if self._listener is not None:
             await self._listener.close()
         for connection, starter in list(self._connections.items()):
@@ -84,17 +83,17 @@ class AdminServer:
                 self.look()
 
     def look(self) -> None:
-        """Close what has been silent for `QUIET_LOOKS`."""
+        """Close the connections that have been idle for `IDLE_CHECKS`."""
         for connection, starter in list(self._connections.items()):
             connection.quiet_ticks += 1
-            if connection.serving is None and connection.quiet_ticks > QUIET_LOOKS:
+            if connection.serving is None and connection.quiet_ticks > IDLE_CHECKS:
                 connection.expire()
                 if starter is not None:
                     starter.close()
 
 
 class _Refused(asyncio.Protocol):
-    """A connection too many."""
+    """Closes a connection that exceeds the limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()

@@ -114,7 +114,7 @@ async def test_connections_have_a_bound_and_silent_ones_are_closed(
     writer.write(b"GET /a/echo HTTP/1.1\r\nHost: x\r\n\r\n")
     await asyncio.wait_for(reader.readuntil(b"}"), 20)
     assert await talk(serving.port) == b""
-    for _ in range(server.QUIET_LOOKS + 1):
+    for _ in range(server.IDLE_CHECKS + 1):
         serving.look()
     await asyncio.wait_for(reader.read(), 20)
     assert reader.at_eof()

@@ -95,7 +95,7 @@ async def test_trickling_headers_do_not_extend_the_deadline():
     reader, writer = await asyncio.open_connection("127.0.0.1", http.port)
     try:
         writer.write(b"GET / HTTP/1.1\r\nX: ")
-        for _ in range(server.QUIET_LOOKS + 1):
+        for _ in range(server.IDLE_CHECKS + 1):
             writer.write(b"x")
             assert (await ask(http.port, "/")).status == 404
             http.look()

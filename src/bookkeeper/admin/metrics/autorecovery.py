@@ -1,4 +1,4 @@
-"""What autorecovery tells of itself (spec autorecovery-admin §10.2 to §10.4)."""
+"""The metrics of the replication worker and the auditor (spec autorecovery-admin §10.2 to §10.4)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .exposition import Exposition
 
 
 def autorecovery_metrics(autorecovery: AutoRecovery, out: Exposition, *, embedded: bool) -> None:
-    """`embedded`: in a bookie's process. The auditor's are there while it is elected."""
+    """Add the worker's metrics, and the auditor's while it is elected. `embedded` means inside a bookie's process."""
     prefix = "replication_" if embedded else ""
     stats = autorecovery.repair.stats
     _counted(stats, f"{prefix}replication_worker_", out)
@@ -31,7 +31,7 @@ def autorecovery_metrics(autorecovery: AutoRecovery, out: Exposition, *, embedde
 
 
 def _counted(stats: object, prefix: str, out: Exposition) -> None:
-    """All counters of an object, each under its own name."""
+    """Add every statistic of `stats` to `out`, named after its attribute."""
     for name, value in vars_of(stats).items():
         if isinstance(value, OpStats):
             out.latency(prefix + name, value)
@@ -42,6 +42,6 @@ def _counted(stats: object, prefix: str, out: Exposition) -> None:
 
 
 def vars_of(stats: object) -> dict[str, object]:
-    """The public attributes."""
+    """Return an object's public attributes by name."""
     names = getattr(stats, "__slots__", None) or vars(stats)
     return {name: getattr(stats, name) for name in names if not name.startswith("_")}

@@ -1,4 +1,4 @@
-"""What a bookie tells of itself, under the names that dashboards ask for (spec autorecovery-admin §10.6)."""
+"""A bookie's metrics, under the names that Java's dashboards use (spec autorecovery-admin §10.6)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVER = "bookkeeper_server"
 
 
 def bookie_metrics(bookie: Bookie, out: Exposition, *, expired: bool = False) -> None:
-    """`expired`: the metadata store has been unreachable for longer than the session timeout."""
+    """Add a bookie's metrics to `out`. `expired` means that its metadata session has timed out."""
     registered = bookie.serving and not expired
     out.gauge("bookie_SERVER_STATUS", bookie.state.server_status if registered else STATUS_UNREGISTERED)
     if not bookie.serving:

@@ -1,8 +1,7 @@
-"""What is counted, as Prometheus reads it (spec autorecovery-admin §10.1).
+"""Formats metrics as Prometheus's text exposition (spec autorecovery-admin §10.1).
 
-Names are those of BookKeeper's own exporter, and so is the form: a TYPE line for each name, no help, latencies in
-milliseconds as summaries with seven quantiles, failures first. Quantiles are of what happened since the last roll-over,
-sums and counts since the start.
+Names and layout follow Java's exporter: a TYPE line per name, no HELP, and latencies in milliseconds as summaries with
+seven quantiles, failures first. Quantiles cover the last complete window; sums and counts cover the process's lifetime.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _ILLEGAL = re.compile(r"[^a-zA-Z0-9_:]")
 
 
 class Windows:
-    """What had been counted at the last roll-over, so that quantiles are of what came since."""
+    """Divides cumulative histograms into time windows, so that quantiles reflect only recent values."""
 
     def __init__(self, now: Callable[[], float], seconds: float) -> None:
         self._now = now
@@ -35,13 +34,13 @@ class Windows:
         self._rolls = False
 
     def begin(self) -> None:
-        """A page is about to be made."""
+        """Start a new window if the current one has expired. Call this before rendering each page."""
         self._rolls = self._now() - self._began >= self._seconds
         if self._rolls:
             self._began = self._now()
 
     def since(self, key: tuple[str, str], histogram: Histogram) -> Histogram:
-        """The values that were recorded in the last complete window."""
+        """Return the values that a histogram recorded in the last complete window."""
         if self._rolls:
             self._shown[key] = histogram.since(self._seen.get(key) or Histogram())
             self._seen[key] = histogram.copy()
@@ -49,7 +48,7 @@ class Windows:
 
 
 class Exposition:
-    """One page."""
+    """Builds one page of metrics in Prometheus's text format."""
 
     def __init__(self, windows: Windows) -> None:
         self._windows = windows
@@ -63,24 +62,24 @@ class Exposition:
         self._simple("gauge", name, value, labels)
 
     def process(self, name: str, kind: str, value: float) -> None:
-        """One of those about the process: with braces, and the TYPE of a counter without its ending."""
+        """Add a process metric in Java's layout: empty braces, and a TYPE line without `_total`."""
         self._family(name.removesuffix("_total"), kind).append(f"{name}{{}} {_text(float(value))}")
 
     def latency(self, name: str, stats: OpStats, labels: Labels = NO_LABELS) -> None:
-        """In milliseconds."""
+        """Add an operation's latencies in milliseconds, as summaries of its failures and successes."""
         name, more = legal(name), _labels(labels)
         recent = self._windows.since((name, more), stats.latency)
         self._summary(name, more, "false", [math.nan] * len(QUANTILES), stats.failed, stats.failed_seconds * 1000)
         self._summary(name, more, "true", _quantiles(recent, 1000), stats.succeeded, stats.seconds * 1000)
 
     def values(self, name: str, stats: Histogram, labels: Labels = NO_LABELS) -> None:
-        """Of sizes or numbers."""
+        """Add a histogram of sizes or counts as a summary."""
         name, more = legal(name), _labels(labels)
         self._summary(name, more, "false", [math.nan] * len(QUANTILES), 0, 0.0)
         self._summary(name, more, "true", _quantiles(stats, 1), stats.count, float(stats.total))
 
     def page(self) -> str:
-        """The text."""
+        """Return the page's text."""
         lines = []
         for (name, kind), samples in self._families.items():
             lines.append(f"# TYPE {name} {kind}")
@@ -103,7 +102,7 @@ class Exposition:
 
 
 def legal(name: str) -> str:
-    """A name that Prometheus takes."""
+    """Replace the characters that Prometheus forbids in a metric name with underscores."""
     return _ILLEGAL.sub("_", name)
 
 

@@ -1,4 +1,4 @@
-"""How late this process's loop is, and how often that was a standstill. Ours: Java has threads instead."""
+"""Metrics of the event loop's delays and stalls. Java has no equivalent."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from .exposition import Exposition
 
 
 class LoopStalls:
-    """What the meter heard since `start`."""
+    """Records how late the event loop runs its timers, and counts the stalls."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self._meter = AdaptiveStallMeter(runtime, self._heard)
+        self._meter = AdaptiveStallMeter(runtime, self._record)
         self._late = OpStats()
         self._stalls = 0
 
@@ -20,15 +20,15 @@ class LoopStalls:
         self._meter.start()
 
     def stop(self) -> None:
-        """Idempotent."""
+        """Stop measuring. Idempotent."""
         self._meter.stop()
 
-    def tell(self, out: Exposition) -> None:
-        """Onto the page: the greatest quantile is the longest standstill of the last roll-over."""
+    def export(self, out: Exposition) -> None:
+        """Add the delays and stalls to `out`. The highest quantile is the longest delay of the last window."""
         out.latency("event_loop_late", self._late)
         out.counter("event_loop_stalls", self._stalls)
 
-    def _heard(self, late: float) -> None:
+    def _record(self, late: float) -> None:
         self._late.ok(late)
         if late >= STALL_SECONDS:
             self._stalls += 1

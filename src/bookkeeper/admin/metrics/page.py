@@ -1,4 +1,4 @@
-"""The page of metrics of one process."""
+"""Assembles the `/metrics` page of one process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class Metrics:
-    """The page of one process."""
+    """Collects the metrics of this process's bookie, autorecovery, event loop and cluster view."""
 
     def __init__(
         self, runtime: Runtime, config: ServerConfiguration, bookie: Bookie | None, settings: LiveSettings
@@ -34,11 +34,11 @@ class Metrics:
         self._started_ms = runtime.wall_ms()
         self._windows = Windows(runtime.now, config.prometheusStatsLatencyRolloverSeconds)
         self.autorecovery: AutoRecovery | None = None
-        """While this process takes part in it."""
+        """This process's autorecovery service, or None while it runs none."""
         self.tls_contexts: list[TlsContext] = [] if bookie is None else bookie.tls_contexts
-        """Those whose expiry is exported. A bookie reports them to `doctor` too."""
+        """The TLS contexts whose certificate expiry is exported, and reported to `doctor`."""
         self.stalls = LoopStalls(runtime)
-        """Counted while somebody has started it."""
+        """The event loop's delays, measured from `start` until `close`."""
         self._tasks = TaskScope(runtime, "metrics")
         self._cluster = ClusterGauges(runtime, self._tasks)
         self._repair_store = StoreMonitor(runtime, self._repair_driver)
@@ -74,7 +74,7 @@ class Metrics:
         self.autorecovery = autorecovery
 
     def page(self) -> str:
-        """As Prometheus reads it."""
+        """Render all metrics in Prometheus's text format."""
         out = Exposition(self._windows)
         if self._bookie is not None:
             # An unreachable store cannot report that the registration has expired.
@@ -87,7 +87,7 @@ class Metrics:
             out.gauge("tls_certificate_expiry_timestamp_seconds", expiry_ms // 1000, {"file": path})
         out.gauge("settings_changed", len(self.settings.changed))
         out.counter("settings_changes_refused_total", self.settings.refused)
-        self.stalls.tell(out)
+        self.stalls.export(out)
         if self._config.exposeDefaultJVMMetrics:
             process_metrics(self._runtime.files, self._started_ms, out)
         return out.page()
@@ -101,7 +101,7 @@ class Metrics:
             self._cluster.export(out)
 
     def endpoint(self, *methods: str) -> Handler:
-        """For these methods."""
+        """Return a request handler that serves the metrics page for these HTTP methods."""
 
         async def answer(request: Request) -> Reply:
             if request.method not in methods:

@@ -1,4 +1,4 @@
-"""What the system says of this process, where Prometheus has names for it. Linux's `/proc`; elsewhere there is none."""
+"""Prometheus's standard process metrics, read from Linux's `/proc`. Other systems export none."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from ...runtime import Files
 from .exposition import Exposition
 
 TICKS = 100
-"""Of processor time, a second: the same on every Linux."""
+"""Clock ticks per second of CPU time, which is the same on every Linux."""
 
 
 def process_metrics(files: Files, started_ms: int, out: Exposition) -> None:
-    """`started_ms`: when the process began, since 1970. Blocks for as long as the kernel takes to answer."""
+    """Read this process's resource usage, with blocking calls. `started_ms` is its start in epoch milliseconds."""
     out.process("process_start_time_seconds", "gauge", started_ms / 1000)
     try:
         times = _read(files, "/proc/self/stat").rpartition(b")")[2].split()
@@ -26,6 +26,6 @@ def process_metrics(files: Files, started_ms: int, out: Exposition) -> None:
 
 
 def _read(files: Files, path: str) -> bytes:
-    """What the kernel writes when it is read: the file has no size."""
+    """Read a file of `/proc`, which reports a size of zero."""
     with files.open(path) as file:
         return file.pread(1 << 16, 0)

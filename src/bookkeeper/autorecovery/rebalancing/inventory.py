@@ -21,10 +21,10 @@ from ...types import BookieId, LedgerState, Quorums
 
 @dataclass(frozen=True, slots=True)
 class Bookie:
-    """A registered bookie that responds."""
+    """The capacity and state of a bookie that is registered and responds."""
 
     capacity: int
-    """Its share of its file systems, in bytes."""
+    """The bookie's share of the capacity of its file systems, in bytes."""
     headroom: int
     """Bytes that it may receive before its disks count as almost full."""
     writable: bool = True
@@ -33,7 +33,7 @@ class Bookie:
 
 @dataclass(slots=True)
 class Ledger:
-    """The part of a ledger's metadata that planning needs. The three lists have an item for each fragment."""
+    """A ledger's metadata for planning. `firsts`, `sizes` and `ensembles` have an item for each fragment."""
 
     id: int
     state: LedgerState
@@ -44,11 +44,13 @@ class Ledger:
     """Bytes on each bookie of the fragment."""
     ensembles: tuple[tuple[BookieId, ...], ...]
     hindrance: str = ""
-    """Why none of its replicas may move now."""
+    """The reason why none of the ledger's replicas may move now, or empty."""
 
 
 @dataclass(slots=True)
 class Inventory:
+    """A snapshot of the bookies and ledgers, from which moves are planned."""
+
     bookies: dict[BookieId, Bookie]
     ledgers: list[Ledger] = field(default_factory=list)
     stored: Counter[BookieId] = field(default_factory=Counter)
@@ -100,7 +102,7 @@ async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: fl
 
 
 async def read_marks(driver: MetadataDriver) -> Collection[int]:
-    """The ledgers that await repair. Raises `MetadataError`."""
+    """Return the ids of the ledgers that are marked for repair. Raises `MetadataError`."""
     async with aclosing(driver.underreplication.list()) as marks:
         return {mark.ledger_id async for mark in marks}
 

@@ -1,4 +1,4 @@
-"""Checks one ledger's planned moves against its present state, and makes them together (`autorecovery.mover`)."""
+"""Executes a ledger's planned moves through `autorecovery.mover`, after checking that they are still valid."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 
 class PlannedMoves:
+    """Executes the moves of a rebalancing plan, one ledger per call."""
+
     def __init__(self, driver: MetadataDriver, client: BookKeeper, repair: Repair, throttle: Throttle) -> None:
         self._driver = driver
         self._client = client
@@ -58,7 +60,7 @@ class PlannedMoves:
         await mover.commit(record, changes)
 
     async def _check(self, ledger_id: int, moves: Sequence[Move]) -> tuple[LedgerMetadata, Changes]:
-        """Apply the planner's rules again to the present state. Raises `SupersededError`."""
+        """Check the moves against the ledger's current metadata, and return the changes. Raises `SupersededError`."""
         record, last_confirmed = await self._repair.read(ledger_id)
         placement = self._client.context.placement
         marked = await self._driver.underreplication.info(ledger_id) is not None
@@ -80,7 +82,7 @@ class PlannedMoves:
         return record, {fragment: differences(fragment, ensemble) for fragment, ensemble in ensembles.items()}
 
     async def finish_interrupted(self) -> None:
-        """Confirm moves that left their mark behind, in case no autorecovery does. Raises `MetadataError`."""
+        """Verify and unmark the ledgers of interrupted moves, in case autorecovery is off. Raises `MetadataError`."""
         available = await self._repair.available()
         for ledger_id in sorted(self._throttle.marked):
             mark = await self._driver.underreplication.info(ledger_id)

@@ -33,7 +33,7 @@ STEPS_PER_ITERATION = 500
 MAX_ROUNDS = 4
 
 OVERSHOOT = 0.5
-"""How far the last moves may reverse the difference between two bookies."""
+"""The fraction of the usage gap between two bookies by which a move may overshoot."""
 
 Limit = Callable[[BookieId, BookieId], float]
 """The most bytes that one move may take from a source to a target."""
@@ -48,7 +48,7 @@ class Move:
     target: BookieId
     size: int
     required: bool
-    """Whether the replica must leave, even for a worse place."""
+    """Whether the replica must leave its bookie, even if the target fits the placement policy less well."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,14 +61,16 @@ class Blocked:
 
 @dataclass(slots=True)
 class Plan:
+    """The planned moves, with the bytes on each bookie before and after them."""
+
     bookies: Mapping[BookieId, Bookie]
     before: Mapping[BookieId, int]
     after: dict[BookieId, int]
     """The bytes on each bookie after all moves."""
     moves: dict[int, list[Move]] = field(default_factory=dict)
-    """By ledger, in the order of execution."""
+    """The moves by ledger id, in order of execution."""
     blocked: list[Blocked] = field(default_factory=list)
-    """One for each such ledger."""
+    """The ledgers with a replica that must leave its bookie but cannot, each listed once."""
     refusals: Counter[str] = field(default_factory=Counter)
     """How often each reason ruled out a target while balancing."""
     balanced: bool = True
@@ -167,7 +169,7 @@ class _Planner:
         return [(fragment, bookie) for fragment, bookie in members if bookie in leaving] if leaving else []
 
     def _evacuate(self, ledger: Ledger, fragment: int, source: BookieId) -> str:
-        """Move one replica to the emptiest of the best targets, or return why there is none."""
+        """Plan a replica's move to the emptiest suitable bookie, or return the reason why there is none."""
         last = fragment == len(ledger.ensembles) - 1
         if ledger.state is LedgerState.IN_RECOVERY or (ledger.state is LedgerState.OPEN and last):
             return OPEN
@@ -214,7 +216,7 @@ class _Planner:
                 break
 
     async def _list_candidates(self) -> None:
-        """Each bookie's ledgers, with negated sizes in ascending order. Among equals the newest will live longest."""
+        """List each bookie's movable ledgers, largest first, and newest first among those of equal size."""
         for ledger in reversed(self._inventory.ledgers):
             await self._step()
             if ledger.state is LedgerState.CLOSED and not ledger.hindrance and ledger.id not in self.plan.moves:
@@ -229,7 +231,7 @@ class _Planner:
             candidates.sort(key=_size_key)
 
     async def _round(self, tolerance: float, limit: Limit) -> bool:
-        """Move until no source has a move left, and return whether any had one.
+        """Plan moves from fuller to emptier bookies until none is possible, and return whether any was planned.
 
         Each pair of bookies passes over the source's ledgers once, so a round takes linear time in their number.
         """

@@ -38,22 +38,24 @@ STATUS_SECONDS = 5.0
 RETRY_SECONDS = 5.0
 
 PASS_SECONDS = 600.0
-"""A long plan is renewed after this time, so that it follows deletions and free space."""
+"""The time after which a plan is renewed, so that it reflects deleted ledgers and current free space."""
 PLANNING_SHARE = 0.05
-"""Of the time, at most, is spent on renewing a plan."""
+"""The largest fraction of the time that is spent on renewing the plan."""
 
 MAX_PASSES = 10
-"""Passes that were not cut short by time. Writers can upset the balance again for ever."""
+"""The limit on completed passes, which is needed because writers can keep upsetting the balance."""
 MAX_IDLE_PASSES = 4
 MAX_FAILURES_IN_A_ROW = 20
-"""End a pass, so that the next plan leaves out a bookie that has stopped responding."""
+"""This many consecutive failed moves end a pass, so that the next plan omits an unresponsive bookie."""
 MAX_ATTEMPTS = 3
-"""For one ledger. Then others are moved instead."""
+"""The attempts to move one ledger, after which other ledgers are moved instead."""
 MAX_LOCKS = 2000
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
+    """The target and the rate limit of a rebalancing run."""
+
     tolerance: float = DEFAULT_TOLERANCE
     """How far a bookie's usage may be below that of the fullest one, as a fraction of the latter."""
     drain: Collection[BookieId] = ()
@@ -63,7 +65,7 @@ class Goal:
 
 
 class Rebalancer:
-    """One rebalancing run. The caller owns the open `driver` and `client`."""
+    """Runs one rebalance or drain. The caller owns the open `driver` and `client`."""
 
     def __init__(self, config: ServerConfiguration, driver: MetadataDriver, client: BookKeeper, goal: Goal) -> None:
         self._runtime = runtime = client.context.runtime
@@ -86,7 +88,7 @@ class Rebalancer:
         self.status = RebalanceStatus(runtime.hostname(), drain=[*goal.drain])
 
     async def plan(self, *, resume: bool = False) -> Plan:
-        """Only plan the moves. Raises `BookieNotFoundError` if a bookie to drain is down, or `BKError`."""
+        """Plan the moves, and change nothing. Raises `BookieNotFoundError` if a bookie to drain is down."""
         excluded = {each: error for each, error in self.failed.items() if self._attempts[each] >= MAX_ATTEMPTS}
         inventory = await read_inventory(self._driver, self._client, self._config.diskUsageWarnThreshold, excluded)
         for bookie in self._goal.drain:
@@ -163,7 +165,7 @@ class Rebalancer:
             await self._throttle.poll()
 
     async def _lock(self) -> None:
-        """Become the only rebalancer, waiting as long as the session of a killed one can last."""
+        """Take the cluster's rebalancing lock, waiting long enough for a killed holder's session to expire."""
         if self._member is not None and not self._member.lost.is_set():
             return
         tree, path = self._driver.tree, await status_path(self._driver)
@@ -235,7 +237,7 @@ class Rebalancer:
             self._failed_targets.setdefault(ledger_id, set()).update(move.target for move in moves)
             self._failures_in_a_row += not isinstance(error, ReadError)
 
-    # --- beside the moves ---
+    # --- background tasks ---
 
     async def _yield_to_repair(self) -> None:
         """Pause while autorecovery has work, and cancel the move of any ledger whose lock a worker needs."""

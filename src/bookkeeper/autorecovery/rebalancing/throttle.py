@@ -14,11 +14,11 @@ STUCK_SECONDS = 300.0
 """Marks that do not change for this long are ignored, so that one unrepairable ledger does not block rebalancing."""
 
 PIECES_PER_SECOND = 256
-"""A writer waits behind at most one piece, so pieces are much smaller than those of repair."""
+"""Rebalancing copies in smaller batches than repair does, because an append may wait behind one batch."""
 
 
 class Throttle(Pace):
-    """A `Pace` that also stops at `wait` while it is paused. Call `poll` regularly."""
+    """A rate limit for copying that also blocks while autorecovery has work. Call `poll` regularly."""
 
     def __init__(self, runtime: Runtime, driver: MetadataDriver, bytes_per_second: int) -> None:
         super().__init__(runtime, bytes_per_second)
@@ -50,16 +50,16 @@ class Throttle(Pace):
         await super().spend(size)
 
     def own_mark(self, ledger_id: int) -> None:
-        """Ignore a ledger's mark, because a move of this run is about to set it."""
+        """Ignore a ledger's repair mark, because a move of this run is about to set it."""
         self._own[ledger_id] = True
 
     def disown_mark(self, ledger_id: int) -> None:
-        """Stop ignoring the mark from the next poll on."""
+        """Treat a ledger's repair mark as autorecovery's work again, from the next poll on."""
         if ledger_id in self._own:
             self._own[ledger_id] = False
 
     async def poll(self) -> None:
-        """Pause if there are marks that autorecovery is working on, and resume otherwise. Raises `MetadataError`."""
+        """Pause copying if autorecovery is repairing ledgers, and resume otherwise. Raises `MetadataError`."""
         async with self._polling:
             self._own = {ledger_id: True for ledger_id, moving in self._own.items() if moving}
             await self._poll()
