@@ -17,7 +17,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from ..client.client import BookKeeper
@@ -82,11 +82,16 @@ class ReplicasReport:
             self.NUM_LEDGERS_HAVING_LESS_THAN_WQ_REPLICAS_OF_AN_ENTRY += 1
 
 
-async def walk(driver: MetadataDriver, at_once: int, visit: Callable[[int], Awaitable[None]]) -> None:
-    """Run a callback on every ledger, with bounded concurrency. Raises its errors, and `MetadataError`."""
+async def walk(driver: MetadataDriver, at_once: int, visit: Callable[[int, LedgerMetadata], Awaitable[None]]) -> None:
+    """Call `visit` with every ledger's id and metadata, `at_once` at a time. Raises its errors and `MetadataError`."""
+
+    async def read_and_visit(ledger_id: int) -> None:
+        with suppress(NoSuchLedger, NoSuchLedgerOnMetadataError):
+            await visit(ledger_id, (await driver.ledgers.read(ledger_id)).value)
+
     async with aclosing(batches(driver.ledgers, at_once)) as found:
         async for ledgers in found:
-            outcomes = await asyncio.gather(*map(visit, ledgers), return_exceptions=True)
+            outcomes = await asyncio.gather(*map(read_and_visit, ledgers), return_exceptions=True)
             for ledger_id, outcome in zip(ledgers, outcomes, strict=True):
                 if isinstance(outcome, CorruptMetadata):
                     log.error("ledger %d cannot be audited, because its metadata is corrupt: %s", ledger_id, outcome)
@@ -117,11 +122,7 @@ async def audit_bookies(
     """
     report = AuditReport()
 
-    async def visit(ledger_id: int) -> None:
-        try:
-            metadata = (await driver.ledgers.read(ledger_id)).value
-        except NoSuchLedger:
-            return
+    async def visit(ledger_id: int, metadata: LedgerMetadata) -> None:
         report.ledgers += 1
         missing = sorted(bookies_of(metadata).difference(available))
         if metadata.closed and restarts is not None and await restarts.remaining(missing):
@@ -153,15 +154,11 @@ async def check_all_ledgers(
     """
     report = AuditReport()
 
-    async def visit(ledger_id: int) -> None:
-        try:
+    async def visit(ledger_id: int, metadata: LedgerMetadata) -> None:
+        last_confirmed = metadata.last_entry_id
+        if not metadata.closed:
+            last_confirmed = await _last_confirmed(client, ledger_id)
             metadata = (await driver.ledgers.read(ledger_id)).value
-            last_confirmed = metadata.last_entry_id
-            if not metadata.closed:
-                last_confirmed = await _last_confirmed(client, ledger_id)
-                metadata = (await driver.ledgers.read(ledger_id)).value
-        except (NoSuchLedger, NoSuchLedgerOnMetadataError):
-            return
         damages = await repair.damages(metadata, last_confirmed, percentage)
         report.ledgers += 1
         report.shapes[len(metadata.ensembles), len(bookies_of(metadata))] += 1
@@ -192,11 +189,7 @@ async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> Replicas
     """Ask all bookies which entries they have, and count ledgers with too few copies. Raises `MetadataError`."""
     report = ReplicasReport()
 
-    async def visit(ledger_id: int) -> None:
-        try:
-            metadata = (await driver.ledgers.read(ledger_id)).value
-        except NoSuchLedger:
-            return
+    async def visit(ledger_id: int, metadata: LedgerMetadata) -> None:
         if metadata.closed and metadata.last_entry_id >= 0 and await driver.underreplication.info(ledger_id) is None:
             report.count(metadata, await _fewest_copies(metadata, client))
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from ..client.context import Placement
 from ..client.placement.policy import Adherence
-from ..errors import NoSuchLedger
 from ..metadata.api import MetadataDriver
+from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import AT_ONCE
 from .audits import walk
 from .fragments import bookies_of
@@ -58,11 +58,7 @@ async def check_placement(
         report.NUM_UNDERREPLICATED_LEDGERS_ELAPSED_RECOVERY_GRACE_PERIOD = await _overdue(driver, overdue_before)
     await placement.refresh()
 
-    async def visit(ledger_id: int) -> None:
-        try:
-            metadata = (await driver.ledgers.read(ledger_id)).value
-        except NoSuchLedger:
-            return
+    async def visit(ledger_id: int, metadata: LedgerMetadata) -> None:
         if not metadata.closed:
             return
         await placement.load_groups(metadata.custom_metadata)

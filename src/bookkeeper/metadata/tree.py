@@ -32,6 +32,7 @@ MAX_DEPTH = 99
 """The most components in a path."""
 
 _REFUSED = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]")
+"""The characters that ZooKeeper refuses in a path: controls, and those near or above its limit of 16 bits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,14 +227,15 @@ def check_path(path: str) -> str:
     """Return `path`, or raise `ConfigurationError` if it is not a valid record path."""
     parts = path.split("/")[1:]
     good = path.startswith("/") and len(parts) <= MAX_DEPTH
-    if not good or any(part in ("", ".", "..") for part in parts) or not _is_writable(path):
+    if not good or any(part in ("", ".", "..") for part in parts) or _REFUSED.search(path):
         raise ConfigurationError(f"{path!r} is not a valid record path: start with / and use no empty, . or .. parts")
     return path
 
 
-def _is_writable(path: str) -> bool:
-    """Return whether ZooKeeper accepts all characters of a path. It refuses controls, and anything above 16 bits."""
-    return _REFUSED.search(path) is None
+def check_directory(path: str) -> None:
+    """Raise `ConfigurationError` unless `path` is `/` or a valid record path."""
+    if path != "/":
+        check_path(path)
 
 
 def final_state(operations: Sequence[Operation]) -> dict[str, bytes | None]:

@@ -14,7 +14,7 @@ Pulsar's `metadata-store:zk:<servers>[/<chroot>]` means `zk+hierarchical://<serv
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 from urllib.parse import parse_qsl
@@ -59,11 +59,6 @@ class ServiceUri:
         """The hosts as a ZooKeeper connect string."""
         return ",".join(self.hosts)
 
-    @property
-    def pulsar_chroot(self) -> str | None:
-        """The chroot of a `metadata-store:` address, possibly empty; None for any other address."""
-        return self.path.removesuffix(PULSAR_ROOT) if self.text.lower().startswith(PULSAR_PREFIX) else None
-
     def __str__(self) -> str:
         return self.text
 
@@ -105,8 +100,7 @@ def parse_service_uri(text: str) -> ServiceUri:
     return uri
 
 
-class _Wrong(Protocol):
-    def __call__(self, what: str, /) -> ConfigurationError: ...
+_Wrong = Callable[[str], ConfigurationError]
 
 
 def _from_pulsar(store: str, wrong: _Wrong) -> str:

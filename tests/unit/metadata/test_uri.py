@@ -142,7 +142,6 @@ def test_a_missing_library_is_named_with_the_command_that_installs_it(monkeypatc
 def test_a_pulsar_address_has_its_ledgers_below_the_chroot(store, hosts, chroot):
     uri = parse_service_uri(f"metadata-store:{store}")
     assert (uri.scheme, uri.manager, uri.hosts, uri.path) == ("zk", "hierarchical", hosts, f"{chroot}/ledgers")
-    assert uri.pulsar_chroot == chroot
 
 
 @pytest.mark.parametrize("store", ["", "zk:", "zk://a:2181", "oxia://a:6648/bk", "etcd:http://a:2379", "rocksdb:/d"])

@@ -70,17 +70,12 @@ class Registration:
     async def _follow_instance(self) -> None:
         """Withdraw the registrations when the instance id changes, so that another cluster's clients do not use
         them."""
-
-        def read(tx: Transaction) -> tuple[Version, Record | None]:
-            record = tx.get(Topic.CLUSTER, INSTANCE_ID)
-            return (ANY if record is None else record.version), record
-
-        changes = self._link.follow("registration.instance", Topic.CLUSTER, INSTANCE_ID, read, any_cluster=True)
+        changes = self._link.follow_record("registration.instance", Topic.CLUSTER, INSTANCE_ID, any_cluster=True)
         async with aclosing(changes):
-            async for _, found in changes:
+            async for found in changes:
                 if found != self._instance:
                     await self._withdraw(list(self._claimed.values()))
-                    self._link.session.registration_lost()
+                    self._link.session.registration_listeners.notify()
 
     async def _withdraw(self, claimed: list[EphemeralRecord]) -> None:
         def remove(tx: Transaction) -> None:
@@ -106,7 +101,7 @@ class Registration:
         return await self._link.read("registration.is_registered", read)
 
     def on_registration_lost(self, callback: Callable[[], None]) -> Unsubscribe:
-        return self._link.session.on_registration_lost(callback)
+        return self._link.session.registration_listeners.add(callback)
 
 
 def _register(tx: Transaction, bookie_id: BookieId, mode: Mode, data: bytes, session: int) -> bool:

@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from ..api import Unsubscribe
+from ..listeners import Listeners
 from .store import Change, Changes, Topic
 
 
@@ -54,7 +55,7 @@ class ChangeHub:
         self._on_interest = on_interest
         # In order of subscription: waking order must not depend on addresses.
         self._subscriptions: dict[tuple[str, str | None], dict[ChangeSubscription, None]] = {}
-        self._listeners: dict[object, Callable[[Changes], None]] = {}
+        self._listeners: Listeners[Changes] = Listeners()
         self.closed = False
 
     def subscribe(self, *keys: tuple[Topic, str | None]) -> ChangeSubscription:
@@ -62,13 +63,10 @@ class ChangeHub:
 
     def listen(self, listener: Callable[[Changes], None]) -> Unsubscribe:
         """Register a listener, which receives all changes before subscribers are woken."""
-        token = object()
-        self._listeners[token] = listener
-        return lambda: self._listeners.pop(token, None) and None
+        return self._listeners.add(listener)
 
     def publish(self, changes: Changes) -> None:
-        for listener in list(self._listeners.values()):
-            listener(changes)
+        self._listeners.notify(changes)
         if changes is None:
             self._wake_all()
             return

@@ -28,7 +28,7 @@ class Layouts:
         """The layout this store writes, and the only one it can open."""
 
     async def read(self) -> LedgerLayout | None:
-        record = await self._link.read("layout.read", lambda tx: tx.get(Topic.CLUSTER, LAYOUT))
+        record = await self._link.get("layout.read", Topic.CLUSTER, LAYOUT)
         return None if record is None else parse_layout(record.data)
 
     async def create(self, layout: LedgerLayout) -> None:

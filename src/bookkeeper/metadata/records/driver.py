@@ -105,7 +105,7 @@ class RecordDriver:
             self._link.hub.close()
 
     def add_session_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
-        return self._link.session.add_listener(callback)
+        return self._link.session.listeners.add(callback)
 
     async def is_available(self) -> bool:
         """Return whether the store responds to a request now."""

@@ -69,8 +69,7 @@ class Ledgers:
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:  # noqa: ARG002
         """Read a ledger's metadata, which is never stale. Raises `NoSuchLedger`, `CorruptMetadata`."""
-        key = ledger_key(ledger_id)
-        record = await self._link.read("ledgers.read", lambda tx: tx.get(Topic.LEDGERS, key))
+        record = await self._link.get("ledgers.read", Topic.LEDGERS, ledger_key(ledger_id))
         if record is None:
             raise NoSuchLedger(f"there is no ledger {ledger_id}")
         return Versioned(_parse(ledger_id, record), record.version)
@@ -105,14 +104,8 @@ class Ledgers:
 
     async def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
         """Yield a ledger's metadata and its updates, skipping corrupt ones. If it is absent, yield None and stop."""
-        key = ledger_key(ledger_id)
-
-        def read(tx: Transaction) -> tuple[Version, Record | None]:
-            record = tx.get(Topic.LEDGERS, key)
-            return (record.version if record is not None else ANY), record
-
-        async with aclosing(self._link.follow("ledgers.watch", Topic.LEDGERS, key, read)) as following:
-            async for version, record in following:
+        async with aclosing(self._link.follow_record("ledgers.watch", Topic.LEDGERS, ledger_key(ledger_id))) as records:
+            async for record in records:
                 if record is None:
                     yield None
                     return
@@ -121,7 +114,7 @@ class Ledgers:
                 except CorruptMetadata as error:
                     log.error("%s", error)
                     continue
-                yield Versioned(metadata, version)
+                yield Versioned(metadata, record.version)
 
     async def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:  # noqa: ARG002
         """Yield all ledger ids in ascending pages."""

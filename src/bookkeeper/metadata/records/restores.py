@@ -37,7 +37,7 @@ class Restores:
         await self._link.change("restores.skip_ids", skip)
 
     async def export_ledger(self, ledger_id: int) -> tuple[bytes, int] | None:
-        record = await self._link.read("restores.export", lambda tx: tx.get(Topic.LEDGERS, ledger_key(ledger_id)))
+        record = await self._link.get("restores.export", Topic.LEDGERS, ledger_key(ledger_id))
         return None if record is None else (record.data, record.ctime_ms)
 
     async def import_ledger(self, ledger_id: int, data: bytes) -> None:

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 
 from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope, TimerHandle
-from ..api import SessionEvent, Unsubscribe
+from ..api import SessionEvent
+from ..listeners import Listeners
 from .store import RecordStore, Topic, Transaction
 
 log = logging.getLogger(__name__)
@@ -73,8 +73,8 @@ class SessionKeeper:
         self.creating = asyncio.Lock()
         """Held while an ephemeral record is created or cleaned up. Otherwise the leftover of an attempt without a
         response could be confused with a record that another call created."""
-        self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
-        self._registration_listeners: dict[object, Callable[[], None]] = {}
+        self.listeners: Listeners[SessionEvent] = Listeners()
+        self.registration_listeners: Listeners[[]] = Listeners()
 
     async def open(self) -> None:
         await self._start()
@@ -140,12 +140,6 @@ class SessionKeeper:
             self._set_suspended(reason)
             self.wake()
 
-    def add_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
-        return _add(self._listeners, callback)
-
-    def on_registration_lost(self, callback: Callable[[], None]) -> Unsubscribe:
-        return _add(self._registration_listeners, callback)
-
     # --- renewal ---
 
     async def _keep(self) -> None:
@@ -191,14 +185,14 @@ class SessionKeeper:
         self._expiry = self._runtime.call_later(left, self._on_deadline)
         if self._suspended:
             self._suspended = False
-            self._notify(SessionEvent.CONNECTED)
+            self.listeners.notify(SessionEvent.CONNECTED)
 
     def _set_suspended(self, reason: str) -> None:
         if not self._suspended:
             log.warning("the metadata store is not responding: %s", reason)
             self._suspended = True
             if self._current:
-                self._notify(SessionEvent.SUSPENDED)
+                self.listeners.notify(SessionEvent.SUSPENDED)
 
     def _on_deadline(self) -> None:
         for ephemeral in list(self._ephemerals):
@@ -228,26 +222,12 @@ class SessionKeeper:
         self._abandoned.clear()
         ephemerals = list(self._ephemerals)
         self._ephemerals.clear()
-        self._notify(SessionEvent.LOST)
-        self.registration_lost()
+        self.listeners.notify(SessionEvent.LOST)
+        self.registration_listeners.notify()
         for ephemeral in ephemerals:
             ephemeral.lost.set()
-
-    def registration_lost(self) -> None:
-        for callback in list(self._registration_listeners.values()):
-            callback()
-
-    def _notify(self, event: SessionEvent) -> None:
-        for callback in list(self._listeners.values()):
-            callback(event)
 
     def _cancel_expiry(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
             self._expiry = None
-
-
-def _add(listeners: dict[object, Callable[..., None]], callback: Callable[..., None]) -> Unsubscribe:
-    token = object()
-    listeners[token] = callback
-    return lambda: listeners.pop(token, None) and None

@@ -12,15 +12,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import aclosing
 from typing import TypeVar
 
 from ...errors import LedgerExists, MetadataError, RecordRefused, ServiceUnavailable, SessionLost, VersionConflict
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..identity import ClusterMismatch, ClusterPin
+from ..versions import ANY
 from .changes import ChangeHub, HubClosed
 from .session import EphemeralRecord, SessionKeeper
-from .store import RecordStore, StoreRefused, Topic, Transaction
+from .store import Record, RecordStore, StoreRefused, Topic, Transaction
 
 T = TypeVar("T")
 H = TypeVar("H", bound=EphemeralRecord)
@@ -73,6 +75,10 @@ class StoreClient:
         """Run a read-only transaction, with retries. Raises `ClusterMismatch` unless `any_cluster`."""
         read = read if any_cluster else self._in_pinned_cluster(read)
         return await self._attempt(name, lambda _unknown: self.store.run(name, read, write=False), repeat=True)
+
+    async def get(self, name: str, table: Topic, key: str) -> Record | None:
+        """Read one record, with retries."""
+        return await self.read(name, lambda tx: tx.get(table, key))
 
     async def change(
         self,
@@ -224,6 +230,19 @@ class StoreClient:
                     await changes.changed()
         except HubClosed:
             return
+
+    async def follow_record(
+        self, name: str, table: Topic, key: str, *, any_cluster: bool = False
+    ) -> AsyncGenerator[Record | None, None]:
+        """Yield a record now and after each write, or None while it is missing, until the driver is closed."""
+
+        def read(tx: Transaction) -> tuple[int, Record | None]:
+            record = tx.get(table, key)
+            return ANY if record is None else record.version, record
+
+        async with aclosing(self.follow(name, table, key, read, any_cluster=any_cluster)) as following:
+            async for _, record in following:
+                yield record
 
     async def until(
         self, name: str, tables: tuple[tuple[Topic, str | None], ...], poll: Callable[[], Awaitable[T | None]]

@@ -33,6 +33,7 @@ from ..tree import (
     TransactionLimits,
     Write,
     Written,
+    check_directory,
     check_path,
     final_state,
     leaves_a_record,
@@ -95,22 +96,17 @@ class Tree(RecordTree):
         return found
 
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:  # noqa: ARG002  (it always is)
-        _check_directory(path)
+        check_directory(path)
         return await self._link.read("tree.children", partial(_children, path))
 
     async def watch(self, path: str) -> AsyncGenerator[Node | None, None]:
-        check_path(path)
-
-        def read(tx: Transaction) -> tuple[Version, Node | None]:
-            node = _get(path, tx)
-            return (ABSENT if node is None else node.version), node
-
-        async with aclosing(self._link.follow("tree.watch", Topic.TREE, record_key(path), read)) as following:
-            async for _, node in following:
-                yield node
+        key = record_key(check_path(path))
+        async with aclosing(self._link.follow_record("tree.watch", Topic.TREE, key)) as records:
+            async for record in records:
+                yield _node(record)
 
     async def watch_children(self, path: str) -> AsyncGenerator[Listing | None, None]:
-        _check_directory(path)
+        check_directory(path)
 
         def read(tx: Transaction) -> tuple[tuple[Version, int], Listing | None]:
             listing = _children(path, tx)
@@ -177,13 +173,11 @@ class RecordEphemeral(EphemeralRecord):
 # --- inside a transaction; these touch nothing but their arguments ---
 
 
-def _check_directory(path: str) -> None:
-    if path != "/":
-        check_path(path)
-
-
 def _get(path: str, tx: Transaction) -> Node | None:
-    record = tx.get(Topic.TREE, record_key(path))
+    return _node(tx.get(Topic.TREE, record_key(path)))
+
+
+def _node(record: Record | None) -> Node | None:
     return None if record is None else Node(record.data, record.version, record.version, record.session)
 
 

@@ -15,7 +15,7 @@ from functools import partial
 from ...errors import AlreadyDisabled, AlreadyEnabled, LockHeld, NotInitialized, SessionLost
 from ...runtime import TaskScope
 from ...types import BookieId
-from ..api import ANY, CheckKind, UnderreplicatedLedger, Version
+from ..api import CheckKind, UnderreplicatedLedger, Version
 from ..formats import underreplication as format_
 from ..formats.ledger import serialize
 from ..ledger_metadata import LedgerMetadata
@@ -110,8 +110,7 @@ class Underreplication:
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None:
         """Return a ledger's under-replication mark, or None."""
-        key = ledger_key(ledger_id)
-        record = await self._link.read("underreplication.info", lambda tx: tx.get(Topic.MARKS, key))
+        record = await self._link.get("underreplication.info", Topic.MARKS, ledger_key(ledger_id))
         return None if record is None else format_.parse_mark(record.data, ledger_id)
 
     async def list(
@@ -197,8 +196,7 @@ class Underreplication:
         return None if record is None else format_.parse_lock(record.data)
 
     async def _locked(self, ledger_id: int) -> Record | None:
-        key = ledger_key(ledger_id)
-        return await self._link.read("underreplication.is_locked", lambda tx: tx.get(Topic.LOCKS, key))
+        return await self._link.get("underreplication.is_locked", Topic.LOCKS, ledger_key(ledger_id))
 
     # --- switches ---
 
@@ -247,56 +245,42 @@ class Underreplication:
         return await self._link.change("underreplication.init_delay", init, repeat=False)
 
     async def set_lost_bookie_recovery_delay(self, seconds: int) -> None:
-        def write(tx: Transaction) -> None:
-            _open(tx)
-            tx.put(Topic.CLUSTER, DELAY, format_.encode_delay(seconds))
-
-        await self._link.change("underreplication.set_delay", write)
+        await self._link.change("underreplication.set_delay", partial(_put, DELAY, format_.encode_delay(seconds)))
 
     async def get_lost_bookie_recovery_delay(self) -> int:
         """Return `lostBookieRecoveryDelay` in seconds. Raises `NotInitialized` if it was never set."""
-        record = await self._link.read("underreplication.get_delay", lambda tx: tx.get(Topic.CLUSTER, DELAY))
+        record = await self._link.get("underreplication.get_delay", Topic.CLUSTER, DELAY)
         if record is None:
             raise NotInitialized("lostBookieRecoveryDelay is not set in the metadata store: no auditor has run yet")
         return format_.parse_delay(record.data)
 
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
         """Yield `lostBookieRecoveryDelay` now and after every write, even of an equal value."""
-
-        def read(tx: Transaction) -> tuple[Version, bytes | None]:
-            record = tx.get(Topic.CLUSTER, DELAY)
-            return (ANY, None) if record is None else (record.version, record.data)
-
-        async with aclosing(self._link.follow("underreplication.watch_delay", Topic.CLUSTER, DELAY, read)) as following:
-            async for _, data in following:
-                if data is not None:
-                    yield format_.parse_delay(data)
+        async with aclosing(self._link.follow_record("underreplication.watch_delay", Topic.CLUSTER, DELAY)) as records:
+            async for record in records:
+                if record is not None:
+                    yield format_.parse_delay(record.data)
 
     async def get_repair_order(self) -> bytes:
-        record = await self._link.read("underreplication.get_order", lambda tx: tx.get(Topic.CLUSTER, REPAIR_ORDER))
+        record = await self._link.get("underreplication.get_order", Topic.CLUSTER, REPAIR_ORDER)
         return b"" if record is None else record.data
 
     async def set_repair_order(self, data: bytes) -> None:
-        def write(tx: Transaction) -> None:
-            _open(tx)
-            tx.put(Topic.CLUSTER, REPAIR_ORDER, data)
-
-        await self._link.change("underreplication.set_order", write)
+        await self._link.change("underreplication.set_order", partial(_put, REPAIR_ORDER, data))
 
     async def get_check_time(self, kind: CheckKind) -> int:
         """Return the time of the last periodic check in epoch milliseconds, or -1 if unset."""
-        key = _check_key(kind)
-        record = await self._link.read("underreplication.get_check", lambda tx: tx.get(Topic.CLUSTER, key))
+        record = await self._link.get("underreplication.get_check", Topic.CLUSTER, _check_key(kind))
         return -1 if record is None else format_.parse_check_time(kind, record.data)
 
     async def set_check_time(self, kind: CheckKind, ms: int) -> None:
         data = format_.encode_check_time(kind, ms)
+        await self._link.change("underreplication.set_check", partial(_put, _check_key(kind), data))
 
-        def write(tx: Transaction) -> None:
-            _open(tx)
-            tx.put(Topic.CLUSTER, _check_key(kind), data)
 
-        await self._link.change("underreplication.set_check", write)
+def _put(key: str, data: bytes, tx: Transaction) -> None:
+    _open(tx)
+    tx.put(Topic.CLUSTER, key, data)
 
 
 def _unlocked_marks(tx: Transaction, after: str) -> list[str]:

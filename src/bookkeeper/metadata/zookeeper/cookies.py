@@ -23,17 +23,9 @@ class ZooKeeperCookies:
         try:
             await self._zk.create_with_parents(path, data)
         except NodeExists as error:
-            if not (error.after_unknown and await self._holds(path, data, 0)):
+            if not (error.after_unknown and await self._zk.has_data(path, data, 0)):
                 raise CookieExists(f"bookie {bookie_id} has a cookie already") from None
         return 0
-
-    async def _holds(self, path: str, data: bytes, version: Version) -> bool:
-        """Return whether the znode has this data and version, so that a write without a response was applied."""
-        try:
-            stored, stat = await self._zk.get(path)
-        except NoNode:
-            return False
-        return stored == data and stat.version == version
 
     async def read(self, bookie_id: BookieId) -> Versioned[bytes]:
         try:
@@ -47,7 +39,7 @@ class ZooKeeperCookies:
         try:
             return (await self._zk.set(path, data, expected)).version
         except BadVersion as error:
-            if error.after_unknown and await self._holds(path, data, expected + 1):
+            if error.after_unknown and await self._zk.has_data(path, data, expected + 1):
                 return expected + 1
             raise CookieConflict(f"the cookie of bookie {bookie_id} is not at version {expected} any more") from None
         except NoNode:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
 from functools import partial
 
 from ...errors import ConfigurationError, CorruptMetadata, MetadataError, NoSuchBookie, NotInitialized
@@ -145,25 +146,14 @@ class ZooKeeperDirectory:
 
     async def watch(self, mode: Mode) -> AsyncGenerator[Versioned[frozenset[BookieId]], None]:
         subscription = Subscription(self._zk, self._path(mode))
-        shown: Versioned[frozenset[BookieId]] | None = None
-        failures = 0
-        try:
-            while not self._zk.closed():
-                try:
-                    found = await subscription.children()
-                    if found is not None:
-                        now = await self._set(*found)
-                    else:
-                        now = Versioned(frozenset(), shown.version + 1 if shown else 0)
-                except MetadataError as error:
-                    if self._zk.closed():
-                        return
-                    failures = await self._pacer.after_failure(f"watch of {mode.value} bookies", error, failures)
-                    continue
-                failures = 0
-                if shown is None or now.value != shown.value:
-                    shown = now
-                    yield now
-                await subscription.changed()
-        finally:
-            subscription.close()
+        version = -1
+
+        async def read() -> tuple[object, Versioned[frozenset[BookieId]]]:
+            found = await subscription.children()
+            now = Versioned(frozenset[BookieId](), version + 1) if found is None else await self._set(*found)
+            return now.value, now
+
+        async with aclosing(subscription.follow(read, self._pacer, f"{mode.value} bookies")) as following:
+            async for bookies in following:
+                version = bookies.version
+                yield bookies

@@ -17,6 +17,7 @@ from ...errors import Unsupported
 from ...runtime.api import Runtime
 from ...runtime.tasks import TaskScope
 from ..api import SessionEvent, Unsubscribe
+from ..listeners import Listeners
 from ..restores import RestoreRecords
 from ..uri import ServiceUri
 from .admin import ZooKeeperAdmin, ZooKeeperFlags
@@ -53,7 +54,7 @@ class ZooKeeperDriver:
         pacer = Pacer(runtime)
         new_client = partial(ZooKeeper, uri.connect_string, uri.path, settings, credentials, runtime)
         zk = self.zk = new_client(self)
-        self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
+        self._listeners: Listeners[SessionEvent] = Listeners()
         self._opened = False
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)
         self.ledgers = ZooKeeperLedgers(
@@ -90,32 +91,22 @@ class ZooKeeperDriver:
         await self.ephemerals.close()
 
     def add_session_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
-        key = object()
-        self._listeners[key] = callback
-
-        def unsubscribe() -> None:
-            self._listeners.pop(key, None)
-
-        return unsubscribe
+        return self._listeners.add(callback)
 
     async def is_available(self) -> bool:
         return self.zk.connected
 
     # --- the session (`SessionObserver`) ---
 
-    def _notify(self, event: SessionEvent) -> None:
-        for callback in list(self._listeners.values()):
-            callback(event)
-
     def connected(self) -> None:
-        self._notify(SessionEvent.CONNECTED)
+        self._listeners.notify(SessionEvent.CONNECTED)
         for nodes in self._owned_nodes:
             nodes.session_connected()
 
     def suspended(self) -> None:
         if self.registration.registered:  # a bookie must see a restored store before the clients do
             self.zk.accept_older_servers()
-        self._notify(SessionEvent.SUSPENDED)
+        self._listeners.notify(SessionEvent.SUSPENDED)
 
     def deadline_passed(self) -> None:
         self.zk.accept_older_servers()
@@ -123,7 +114,7 @@ class ZooKeeperDriver:
             nodes.session_deadline_passed()
 
     def lost(self) -> None:
-        self._notify(SessionEvent.LOST)
+        self._listeners.notify(SessionEvent.LOST)
         self.registration.session_lost()
         for nodes in self._owned_nodes:
             nodes.session_lost()

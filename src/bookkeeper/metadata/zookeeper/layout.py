@@ -113,17 +113,11 @@ class ZooKeeperLayout:
         try:
             await self._zk.create(self._path, data)
         except NodeExists as error:
-            if error.after_unknown and await self._is(data):
+            if error.after_unknown and await self._zk.has_data(self._path, data):
                 return
             raise LayoutExists(f"{self._path} exists already") from None
         except NoNode:
             raise NotInitialized(f"there is no cluster at {self._root}") from None
-
-    async def _is(self, data: bytes) -> bool:
-        try:
-            return (await self._zk.get(self._path))[0] == data
-        except NoNode:
-            return False
 
     async def delete(self) -> None:
         try:

@@ -118,10 +118,9 @@ class ZooKeeperLedgers:
         try:
             stat = await self._zk.set(path, data, expected)
         except BadVersion as error:
-            version = await self._written_before(path, data, expected) if error.after_unknown else None
-            if version is None:
-                raise VersionConflict(f"ledger {ledger_id} is not at version {expected} any more") from None
-            return Versioned(metadata, version)
+            if error.after_unknown and await self._zk.has_data(path, data, expected + 1):
+                return Versioned(metadata, expected + 1)
+            raise VersionConflict(f"ledger {ledger_id} is not at version {expected} any more") from None
         except NoNode:
             raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         return Versioned(metadata, stat.version)
@@ -143,14 +142,6 @@ class ZooKeeperLedgers:
             if error.step:
                 raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         raise SessionLost(f"the replication lock of ledger {ledger_id} was lost")
-
-    async def _written_before(self, path: str, data: bytes, expected: Version) -> Version | None:
-        """Return the new version if our earlier write attempt was applied, or else None."""
-        try:
-            stored, stat = await self._zk.get(path)
-        except NoNode:
-            return None
-        return stat.version if stored == data and stat.version == expected + 1 else None
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
         path = await self._path(ledger_id)

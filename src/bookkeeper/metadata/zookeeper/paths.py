@@ -72,16 +72,6 @@ class Tree:
         """Return whether a name is valid for a ledger directory `level` levels below the root."""
         return len(name) == self.widths[level] and name.isascii() and name.isdecimal()
 
-    def ledger_id(self, parts: tuple[str, ...]) -> int | None:
-        """Return the ledger id for the components of a path, or None if the path does not fit this mapping."""
-        *directories, leaf = parts
-        if len(parts) != len(self.widths):
-            return None
-        if not all(self.is_directory(name, level) for level, name in enumerate(directories)):
-            return None
-        found = self.ledger_ids(directories, [leaf])
-        return found[0] if found else None
-
     def ledger_ids(self, directories: Sequence[str], names: Iterable[str]) -> list[int]:
         """Convert the names in a leaf directory to ledger ids, in the same order, and skip other names."""
         least = most = 1 + self.widths[-1]
@@ -118,15 +108,6 @@ class PathScheme:
             if ledger_id < tree.limit:
                 return tree.path(ledger_id)
         return self.trees[-1].path(ledger_id)
-
-    def ledger_id(self, path: str) -> int | None:
-        """Return the ledger id for a path relative to the root, or None if it is not a ledger's path."""
-        parts = tuple(path.split("/"))
-        for tree in self.trees:
-            found = tree.ledger_id(parts)
-            if found is not None and self.path(found) == path:
-                return found
-        return None
 
 
 FLAT = PathScheme((FLAT_TREE,), re.compile(r"L\d{10,19}", re.ASCII), prunes=False)

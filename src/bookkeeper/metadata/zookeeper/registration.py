@@ -19,6 +19,7 @@ from ...runtime.tasks import TaskScope
 from ...types import BookieId
 from ..api import BookieServiceInfo, Mode, Unsubscribe
 from ..formats.service_info import encode_service_info
+from ..listeners import Listeners
 from .session.client import Instance, NodeExists, NoNode, ZooKeeper
 from .session.watching import Pacer, Subscription
 
@@ -42,7 +43,7 @@ class ZooKeeperRegistry:
         self._available = zk.root + "/available"
         self._readonly = zk.root + "/available/readonly"
         self._wait = wait_seconds
-        self._listeners: dict[object, Callable[[], None]] = {}
+        self._listeners: Listeners[[]] = Listeners()
         self.registered = False
 
     def _path(self, bookie_id: BookieId, mode: Mode) -> str:
@@ -147,12 +148,9 @@ class ZooKeeperRegistry:
         return False
 
     def on_registration_lost(self, callback: Callable[[], None]) -> Unsubscribe:
-        key = object()
-        self._listeners[key] = callback
-        return lambda: self._listeners.pop(key, None) and None
+        return self._listeners.add(callback)
 
     def session_lost(self) -> None:
         """Notify the listeners that the registration was lost, if a bookie was registered."""
         if self.registered:
-            for callback in list(self._listeners.values()):
-                callback()
+            self._listeners.notify()

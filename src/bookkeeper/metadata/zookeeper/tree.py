@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from ...errors import (
-    MetadataError,
     NoSuchRecord,
     RecordChanged,
     RecordExists,
@@ -26,6 +24,7 @@ from ..tree import (
     TransactionLimits,
     Write,
     Written,
+    check_directory,
     check_path,
     final_state,
     leaves_a_record,
@@ -45,8 +44,6 @@ from .session.client import (
     ZooKeeper,
 )
 from .session.watching import Pacer, Subscription
-
-T = TypeVar("T")
 
 LONG_LISTING = 500
 """From this many children on, a further request costs less than listing them again."""
@@ -96,7 +93,7 @@ class ZooKeeperTree(RecordTree):
         return found
 
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:  # noqa: ARG002  (it always is)
-        _check_directory(path)
+        check_directory(path)
         session = self._zk.session_id
         try:
             if (known := self._long_listings.get((session, path))) is not None:
@@ -156,12 +153,12 @@ class ZooKeeperTree(RecordTree):
             node = None if found is None else _node(*found)
             return (-1 if node is None else node.stamp), node
 
-        async with aclosing(self._follow(path, subscription, read)) as following:
+        async with aclosing(subscription.follow(read, self._pacer, path)) as following:
             async for node in following:
                 yield node
 
     async def watch_children(self, path: str) -> AsyncGenerator[Listing | None, None]:
-        _check_directory(path)
+        check_directory(path)
         subscription = Subscription(self._zk, path)
 
         async def read() -> tuple[tuple[int, int], Listing | None]:
@@ -171,42 +168,14 @@ class ZooKeeperTree(RecordTree):
             names, stat = found
             return (stat.czxid, stat.cversion), _listing(names, stat)
 
-        async with aclosing(self._follow(path, subscription, read)) as following:
+        async with aclosing(subscription.follow(read, self._pacer, path)) as following:
             async for listing in following:
                 yield listing
-
-    async def _follow(
-        self, path: str, subscription: Subscription, read: Callable[[], Awaitable[tuple[object, T]]]
-    ) -> AsyncGenerator[T, None]:
-        """Yield the value that `read` returns, now and whenever its version changes, until the driver is closed."""
-        seen: object = None
-        failures = 0
-        try:
-            while not self._zk.closed():
-                try:
-                    state, found = await read()
-                except MetadataError as error:
-                    if self._zk.closed():
-                        return
-                    failures = await self._pacer.after_failure(f"watch of {path}", error, failures)
-                    continue
-                failures = 0
-                if state != seen:
-                    seen = state
-                    yield found
-                await subscription.changed()
-        finally:
-            subscription.close()
 
     # --- ephemeral nodes ---
 
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
         return await self._ephemerals.enter(check_path(directory), name, data)
-
-
-def _check_directory(path: str) -> None:
-    if path != "/":
-        check_path(path)
 
 
 def _node(data: bytes, stat: Stat) -> Node:

@@ -9,8 +9,9 @@ repairOrder                 the auditor's list of urgent ledgers
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 
-from ....errors import AlreadyDisabled, AlreadyEnabled, MetadataError, NotInitialized
+from ....errors import AlreadyDisabled, AlreadyEnabled, NotInitialized
 from ...api import CheckKind
 from ...formats.underreplication import encode_check_time, encode_delay, parse_check_time, parse_delay
 from ..session.client import NodeExists, NoNode, ZooKeeper
@@ -105,25 +106,15 @@ class RepairSwitches:
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
         """Yield `lostBookieRecoveryDelay` if it is set, and again after every write, even of an equal value."""
         subscription = Subscription(self._zk, self._delay)
-        seen = -1
-        failures = 0
-        try:
-            while not self._zk.closed():
-                try:
-                    found = await subscription.data()
-                    seconds = None if found is None else parse_delay(found[0])
-                except MetadataError as error:
-                    if self._zk.closed():
-                        return
-                    failures = await self._pacer.after_failure("watch of lostBookieRecoveryDelay", error, failures)
-                    continue
-                failures = 0
-                if found is not None and seconds is not None and found[1].mzxid != seen:
-                    seen = found[1].mzxid
+
+        async def read() -> tuple[int, int | None]:
+            found = await subscription.data()
+            return (-1, None) if found is None else (found[1].mzxid, parse_delay(found[0]))
+
+        async with aclosing(subscription.follow(read, self._pacer, "lostBookieRecoveryDelay")) as delays:
+            async for seconds in delays:
+                if seconds is not None:
                     yield seconds
-                await subscription.changed()
-        finally:
-            subscription.close()
 
     async def get_repair_order(self) -> bytes:
         try:

@@ -487,6 +487,14 @@ class ZooKeeper:
         data, stat = await self._watched(WatchKind.DATA, path, changed, "get_async", fresh)
         return data or b"", stat
 
+    async def has_data(self, path: str, data: bytes, version: int | None = None) -> bool:
+        """Return whether a node has this data, and `version` if given, as after a write whose response was lost."""
+        try:
+            stored, stat = await self.get(path)
+        except NoNode:
+            return False
+        return stored == data and version in (None, stat.version)
+
     async def get_batched(self, paths: Sequence[str]) -> dict[str, tuple[bytes, Stat]]:
         """Read nodes with `multiRead`, and return those found. Only `get` can tell that one of the others is absent."""
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import TypeVar
 
+from ....errors import MetadataError
 from ....runtime.api import Runtime
 from ....runtime.waiting.backoff import Backoff
 from .client import NoNode, Stat, ZooKeeper
 from .removewatches import WatchKind
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 BACKOFF = Backoff(first=0.2, longest=5.0, jitter=(0.8, 1.2))
 
@@ -77,6 +82,32 @@ class Subscription:
     async def changed(self) -> None:
         """Wait until the node may have changed since the last read, or the driver is closed."""
         await self._hint.wait()
+
+    async def follow(
+        self, read: Callable[[], Awaitable[tuple[object, T]]], pacer: Pacer, what: str
+    ) -> AsyncGenerator[T, None]:
+        """Yield the value that `read` returns, now and whenever its version changes, until the driver is closed.
+
+        `read` reads through this subscription, and returns a version and a value. Its failures are retried forever.
+        """
+        seen: object = None
+        failures = 0
+        try:
+            while not self._zk.closed():
+                try:
+                    version, found = await read()
+                except MetadataError as error:
+                    if self._zk.closed():
+                        return
+                    failures = await pacer.after_failure(f"watch of {what}", error, failures)
+                    continue
+                failures = 0
+                if version != seen:
+                    seen = version
+                    yield found
+                await self.changed()
+        finally:
+            self.close()
 
     def close(self) -> None:
         """Stop watching. Idempotent."""
