@@ -77,6 +77,7 @@ class Tree:
         least = most = 1 + self.widths[-1]
         if not directories:
             most = 1 + _MOST_DIGITS
+            names = (name for name in names if len(name) == least or name[1:2] != "0")  # padded to ten digits only
         digits = (name[1:] for name in names if least <= len(name) <= most and name[0] == "L")
         first = int("".join(directories) or "0") * 10 ** self.widths[-1]
         return [
