@@ -85,8 +85,6 @@ PRIVATE_USES_ALLOWED = {
     "streams/clock.py": "_ask",
     "streams/ledgers.py": "_check_open _create_writer _metadata",
     "streams/reading/lost.py": "_context _digest",
-    # This one is kazoo's.
-    "metadata/zookeeper/session/pipelining.py": "_queue",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
 }
