@@ -65,6 +65,7 @@ READERS = {
     "streams/reading/history.py": "whether a reader's start time lies in the past",
     "streams/ledgers.py": "handed to `streams/intents.py`",
     "streams/intents.py": "when an intent was stored, for `doctor`",
+    "streams/topics/group_admin.py": "when offsets were reset, if the bookies' clocks cannot be read",
     "administration/diagnosis/orphans.py": "the age of an intent, for display",
     "streams/sender.py": "when a segment was completed",
     "streams/writer.py": "when a segment was completed, for display; a txid where none is given, never a lower one",
