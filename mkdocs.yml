@@ -66,6 +66,7 @@ nav:
       - docs/spark-jobs.md
   - Running a cluster:
       - docs/operations.md
+      - docs/administration.md
       - docs/failures.md
       - docs/sizing.md
       - docs/deployment.md
