@@ -645,3 +645,10 @@ class NotOwnerError(StreamError):
     def __init__(self, message: str, owner: str = "") -> None:
         super().__init__(message)
         self.owner = owner
+
+
+def text_of(error: BaseException) -> str:
+    """Return an error's message for display, or its class name if the message is empty."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error) or type(error).__name__

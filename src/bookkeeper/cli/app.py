@@ -86,9 +86,7 @@ SUBJECTS = {
         ),
         "metadata": CommandInfo("metadata", "app", "Create, back up and restore a cluster's metadata."),
         "disks": CommandInfo("disks", "app", "Add, remove and restore the disks of a stopped bookie."),
-        "config": CommandInfo(
-            "configuration.command", "app", "Check a bookie's settings, or change them while it runs."
-        ),
+        "config": CommandInfo("config", "app", "Check a bookie's settings, or change them while it runs."),
         "shell": CommandInfo(
             "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
         ),

@@ -20,6 +20,7 @@ from rich.console import Console
 from rich.text import Text
 
 from ..errors import BookKeeperError, ConfigurationError
+from ..errors import text_of as text_of
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -100,13 +101,6 @@ def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
             return result
     except (KeyboardInterrupt, asyncio.CancelledError):
         raise typer.Exit(EXIT_INTERRUPTED) from None
-
-
-def text_of(error: BaseException) -> str:
-    """Return an error's message for display, or its class name if the message is empty."""
-    if isinstance(error, OSError) and error.strerror:
-        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return str(error) or type(error).__name__
 
 
 def counted(number: int, one: str, many: str = "") -> str:

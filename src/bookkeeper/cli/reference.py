@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
-import itertools
 import re
 import sys
 from collections import Counter
@@ -17,6 +15,7 @@ from pydantic.fields import FieldInfo
 
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings, StoreSettings
 from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
+from ..settings.descriptions import descriptions
 from ..spark.option_table import reference_page
 from .app import COMMANDS
 from .examples import EXAMPLES
@@ -179,17 +178,6 @@ def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
 def _field_default(field: FieldInfo) -> str:
     value = field.get_default(call_default_factory=True)
     return "" if value in (None, "", []) else f"`{as_written(value)}`"
-
-
-def descriptions(kind: type[Settings]) -> dict[str, str]:
-    """Return the docstring of each setting of the class `kind`, by name. Inherited settings are omitted."""
-    (definition,) = ast.parse(inspect.getsource(kind)).body
-    assert isinstance(definition, ast.ClassDef)
-    found = {}
-    for node, following in itertools.pairwise(definition.body):
-        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name) and isinstance(following, ast.Expr):
-            found[node.target.id] = str(ast.literal_eval(following.value))
-    return {key: text for key, text in found.items() if key in kind.model_fields}
 
 
 def _cell(text: str) -> str:

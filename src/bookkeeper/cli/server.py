@@ -22,11 +22,11 @@ from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..runtime import Runtime
+from ..settings.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
+from ..settings.startup import check_clients
 from ..types import BookieId
 from ..version import missing_for_bookies
 from . import directory_lock
-from .configuration.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
-from .configuration.startup import check_clients
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
 from .options import grouped
 from .output import execute, fail, print_line, print_notice, text_of

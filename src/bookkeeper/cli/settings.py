@@ -17,11 +17,11 @@ from typing import Annotated, Any
 
 import typer
 
-from ..config import ADDRESS_KEYS, BOOKIE_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings
+from ..config import ADDRESS_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
-from ..properties import Properties, read_text
 from ..security import jaas
+from ..settings.sources import SettingsSources
 from .output import EXIT_USAGE, fail, print_notice
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
@@ -38,33 +38,15 @@ UriOption = Annotated[
 ]
 
 
-class Sources:
-    """The settings file and environment variables, read once. Invalid settings end the command with `exit_code`."""
+class Sources(SettingsSources):
+    """A command's settings file and environment variables. Invalid settings end the command with `exit_code`."""
 
     def __init__(self, conf: Path | None, exit_code: int = EXIT_USAGE) -> None:
         self._exit_code = exit_code
-        name = conf or os.environ.get("BOOKIE_CONF")
-        self.path = Path(name) if name else None
         try:
-            self.text = read_text(self.path) if self.path else ""
-            file = Properties(os.environ).parse(self.text, self.path)
-            self.file = file.values()
-            self.properties = file.overridden(ServerConfiguration.environment_definitions(os.environ))
-            self.values = self.properties.values()
+            super().__init__(conf)
         except ConfigurationError as error:
             fail(str(error), exit_code)
-        self._checked = False
-
-    @property
-    def empty(self) -> bool:
-        """Whether there is neither a settings file nor an environment variable that is a setting."""
-        return self.path is None and not self.values
-
-    def relocated(self) -> list[str]:
-        """Return the cluster, address and directory keys for which environment variables override the settings file."""
-        aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
-        named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
-        return [key for key in named if self.values.get(key) != self.file.get(key)]
 
     def load(self, **overrides: Any) -> ServerConfiguration:
         """Return the bookie settings with the non-None `overrides` applied. Ends the command if they are invalid."""
@@ -72,15 +54,6 @@ class Sources:
             return self.resolve(**overrides)
         except ConfigurationError as error:
             fail(str(error), self._exit_code)
-
-    def resolve(self, **overrides: Any) -> ServerConfiguration:
-        """Return the bookie settings with the non-None `overrides` applied. Raises `ConfigurationError`."""
-        values = self.values | {key: value for key, value in overrides.items() if value is not None}
-        if not values.get("metadataServiceUri") and not values.get("zkServers"):
-            overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
-        quiet, self._checked = self._checked, True  # warn about unknown keys only once
-        source = str(self.path or "environment")
-        return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
 
 
 @dataclass(frozen=True)

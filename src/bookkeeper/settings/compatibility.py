@@ -10,11 +10,11 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from ...bookie.file_names import CURRENT, VERSION_FILE
-from ...config import ServerConfiguration, is_secret
-from ...errors import ConfigurationError
-from ...properties import DIRECTORY_KEYS, LIST_KEYS, escape
-from ..settings import Sources
+from ..bookie.file_names import CURRENT, VERSION_FILE
+from ..config import ServerConfiguration, is_secret
+from ..errors import ConfigurationError
+from ..properties import DIRECTORY_KEYS, LIST_KEYS, escape
+from .sources import SettingsSources
 
 _PATH_KEYS = (*DIRECTORY_KEYS, "journalDirectory")
 _MISREAD_START = re.compile(rb"\xff\xfe|\xfe\xff|\xef\xbb\xbf[^#!\r\n]")
@@ -25,7 +25,9 @@ def has_cookie(root: str) -> bool:
     return any(os.path.exists(Path(root, part, CURRENT, VERSION_FILE)) for part in ("", "instance-1"))
 
 
-def check_data_is_not_elsewhere(sources: Sources, config: ServerConfiguration, options: Mapping[str, object]) -> None:
+def check_data_is_not_elsewhere(
+    sources: SettingsSources, config: ServerConfiguration, options: Mapping[str, object]
+) -> None:
     """Keep a bookie from starting empty because Java or an earlier release parsed its directory settings as other
     paths. Raises `ConfigurationError` if its data is at those paths instead."""
     earlier = _earlier_reading(sources.text)
@@ -70,7 +72,7 @@ def _earlier_reading(text: str) -> ServerConfiguration | None:
     return ServerConfiguration.from_mapping({k: os.environ.get(f"BK_{k}", values.get(k, "")) for k in _PATH_KEYS})
 
 
-def differences_from_java(sources: Sources) -> Iterator[str]:
+def differences_from_java(sources: SettingsSources) -> Iterator[str]:
     """Yield a warning for each line of the settings files that a Java bookie would parse differently."""
     properties = sources.properties
     for path in filter(None, (sources.path, *properties.included)):
@@ -90,7 +92,7 @@ def differences_from_java(sources: Sources) -> Iterator[str]:
                 yield f"{place}: Java takes the empty item for a directory; remove the extra comma"
 
 
-def likely_mistakes(sources: Sources) -> Iterator[str]:
+def likely_mistakes(sources: SettingsSources) -> Iterator[str]:
     """Yield a warning for each setting that is valid but probably unintended."""
     properties, values = sources.properties, sources.values
     for key in dict.fromkeys((*ServerConfiguration.known_keys(), "journalDirectory")):

@@ -10,27 +10,26 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 
-from ...bookie.file_names import VERSION_FILE, current
-from ...bookie.node import substitutes
-from ...bookie.node.directories import Directories
-from ...bookie.node.identity import identify
-from ...bookie.node.mounts import check_mounts
-from ...bookie.node.validate import check_user, validate, warn
-from ...bookie.storage.engines import EXPLICIT_LAC_JOURNAL, choose_engine
-from ...bookie.storage.interleaved import is_index_lost
-from ...config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
-from ...errors import BookKeeperError, ConfigurationError
-from ...metadata import open_driver
-from ...metadata.formats.cookie import Cookie, parse_cookie, verify
-from ...metadata.uri import configured_service_uri, parse_service_uri
-from ...promises import WITHOUT_EFFECT, as_written
-from ...runtime import Runtime
-from ...security.settings import BookieSecurity
-from ...types import BookieId
-from ..output import text_of
-from ..reference import descriptions
-from ..settings import Sources
+from ..bookie.file_names import VERSION_FILE, current
+from ..bookie.node import substitutes
+from ..bookie.node.directories import Directories
+from ..bookie.node.identity import identify
+from ..bookie.node.mounts import check_mounts
+from ..bookie.node.validate import check_user, validate, warn
+from ..bookie.storage.engines import EXPLICIT_LAC_JOURNAL, choose_engine
+from ..bookie.storage.interleaved import is_index_lost
+from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
+from ..errors import BookKeeperError, ConfigurationError, text_of
+from ..metadata import open_driver
+from ..metadata.formats.cookie import Cookie, parse_cookie, verify
+from ..metadata.uri import configured_service_uri, parse_service_uri
+from ..promises import WITHOUT_EFFECT, as_written
+from ..runtime import Runtime
+from ..security.settings import BookieSecurity
+from ..types import BookieId
 from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
+from .descriptions import descriptions
+from .sources import SettingsSources
 from .startup import check_clients
 
 ALWAYS_SHOWN = ("bookiePort", "journalDirectories", "ledgerDirectories")
@@ -75,7 +74,7 @@ class Report:
             self.warnings += [text for record in handler.buffer if (text := record.getMessage()) not in self.warnings]
 
 
-async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Report:
+async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool) -> Report:
     """Run a bookie's startup checks and return a report. With `defaults`, it also lists unchanged settings."""
     report = Report(warnings=list(likely_mistakes(sources)), java_obstacles=list(differences_from_java(sources)))
     with report.step():
@@ -119,7 +118,7 @@ async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Repo
     return report
 
 
-def _values(sources: Sources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:
+def _values(sources: SettingsSources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:
     values = {}
     for key, value in sorted((config.client_settings().model_dump() | config.model_dump()).items()):
         given = "journalDirectory" if key == "journalDirectories" and not sources.values.get(key) else key
@@ -176,7 +175,7 @@ def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Re
         raise ConfigurationError(f"no cookie in {', '.join(unused)}: check that the disk is mounted")
 
 
-def _refused_by_java(sources: Sources, config: ServerConfiguration) -> Iterator[str]:
+def _refused_by_java(sources: SettingsSources, config: ServerConfiguration) -> Iterator[str]:
     """Yield the combinations of settings that only a Java bookie refuses."""
 
     def number(key: str, default: int) -> int:
@@ -195,7 +194,7 @@ def _refused_by_java(sources: Sources, config: ServerConfiguration) -> Iterator[
         yield "Java refuses a skipListArenaChunkSize below skipListArenaMaxAllocSize: raise the first"
 
 
-def _compare_with_java(sources: Sources, config: ServerConfiguration, report: Report) -> None:
+def _compare_with_java(sources: SettingsSources, config: ServerConfiguration, report: Report) -> None:
     described = descriptions(StoreSettings) | descriptions(ClientConfiguration) | descriptions(ServerConfiguration)
     given = {key: value for key, value in sources.values.items() if value and key in described}
     report.ignored_by_java = [key for key in given if "Not a Java key" in " ".join(described[key].split())]

@@ -1,1 +1,0 @@
-"""Checks of a bookie's settings: at startup, and by `bookkeeper config check`."""

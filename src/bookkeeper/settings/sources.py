@@ -1,0 +1,44 @@
+"""Reads settings from a file (`conf`, else BOOKIE_CONF), then from the variables PULSAR_PREFIX_<key> and BK_<key>."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from ..config import BOOKIE_KEYS, ServerConfiguration
+from ..properties import Properties, read_text
+
+
+class SettingsSources:
+    """The settings file and environment variables, read once. Raises `ConfigurationError`."""
+
+    def __init__(self, conf: Path | None) -> None:
+        name = conf or os.environ.get("BOOKIE_CONF")
+        self.path = Path(name) if name else None
+        self.text = read_text(self.path) if self.path else ""
+        file = Properties(os.environ).parse(self.text, self.path)
+        self.file = file.values()
+        self.properties = file.overridden(ServerConfiguration.environment_definitions(os.environ))
+        self.values = self.properties.values()
+        self._checked = False
+
+    @property
+    def empty(self) -> bool:
+        """Whether there is neither a settings file nor an environment variable that is a setting."""
+        return self.path is None and not self.values
+
+    def relocated(self) -> list[str]:
+        """Return the cluster, address and directory keys for which environment variables override the settings file."""
+        aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
+        named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
+        return [key for key in named if self.values.get(key) != self.file.get(key)]
+
+    def resolve(self, **overrides: Any) -> ServerConfiguration:
+        """Return the bookie settings with the non-None `overrides` applied. Raises `ConfigurationError`."""
+        values = self.values | {key: value for key, value in overrides.items() if value is not None}
+        if not values.get("metadataServiceUri") and not values.get("zkServers"):
+            overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
+        quiet, self._checked = self._checked, True  # warn about unknown keys only once
+        source = str(self.path or "environment")
+        return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
