@@ -266,8 +266,8 @@ class Repair:
                 log.info("ledger %d has no better placement at present: %s", fragment.ledger_id, error)
                 continue
             new, size = set(ensemble).difference(fragment.ensemble), _replica_size(record, fragment)
-            lacking = await self._space.lacking(sorted(new), size, self._space.limits.repair)
-            if lacking := lacking or await self._refilling(sorted(new)):
+            refilling = await self._refilling(sorted(new))
+            if lacking := refilling or await self._space.lacking(sorted(new), size, self._space.limits.repair):
                 log.info("ledger %d stays misplaced: %s lacks space", fragment.ledger_id, ", ".join(lacking))
                 continue
             try:
@@ -322,8 +322,9 @@ class Repair:
                     f"the copy would fill {', '.join(crowded)} beyond {limit:.1%}; free space, or add a bookie"
                 ) from error
             new = [bookie for bookie in chosen.values() if bookie not in (*fragment.ensemble, *crowded, *refilling)]
-            lacking = await self._space.lacking(new, _replica_size(record, fragment), limit)
             waiting = [] if limit > self._space.limits.repair else await self._refilling(new)
+            # This comes last, so that no other copy plans with the same space before the caller reserves it.
+            lacking = await self._space.lacking(new, _replica_size(record, fragment), limit)
             if not lacking and not waiting:
                 return chosen
             crowded += lacking
