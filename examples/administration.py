@@ -11,6 +11,7 @@ import asyncio
 import sys
 
 import bookkeeper
+from bookkeeper.administration import BookieState
 
 
 def show(progress: bookkeeper.Progress) -> None:
@@ -18,19 +19,19 @@ def show(progress: bookkeeper.Progress) -> None:
 
 
 async def retire(admin: bookkeeper.Admin, bookie: str) -> None:
-    async def state() -> bookkeeper.BookieState | None:
+    async def state() -> BookieState | None:
         return next((each.state for each in await admin.bookies.list() if each.bookie == bookie), None)
 
     if await state() is None:
         print(f"{bookie} is not a member of the cluster")
         return
-    if await state() is not bookkeeper.BookieState.DOWN:
+    if await state() is not BookieState.DOWN:
         await admin.bookies.set_read_only(bookie)
         result = await admin.bookies.drain(bookie, progress=show)
         if not result.done:
             sys.exit(f"{bookie} still has data: check that the other bookies have space, and try again")
         print(f"moved {result.moved_ledgers} ledgers; stop {bookie} now", flush=True)
-    while await state() is not bookkeeper.BookieState.DOWN:  # noqa: ASYNC110
+    while await state() is not BookieState.DOWN:  # noqa: ASYNC110
         await asyncio.sleep(1)
     await admin.bookies.decommission(bookie, progress=show)
     print(f"decommissioned {bookie}")
