@@ -475,14 +475,14 @@ async def test_compaction_needs_a_keyed_stream_without_offloaded_segments(ns):
     with pytest.raises(IncorrectParameterError, match="kv1"):
         await ns.set_policy(replace(policy, codec=None), "a")
     first, second = (Offloaded(each, 0, 1, 1, 2, "file", 1, "") for each in (await ns.info("a")).segments)
-    await ns.offloads("a").add(first)
+    await ns.context.offloads("a").add(first)
     for call in (ns.set_policy(policy, "a"), compact(ns)):
         with pytest.raises(Unsupported, match="offloaded segments"):
             await call
     await ns.truncate("a", DLSN(2, 0, 0))
     assert (await compact(ns)).removed == 1
     with pytest.raises(Unsupported, match="it is compacted"):
-        await ns.offloads("a").add(second)
+        await ns.context.offloads("a").add(second)
 
 
 @pytest.mark.parametrize(
