@@ -151,20 +151,20 @@ class _GroupCommit(Generic[T]):
     The executor runs these in queue order, so a transaction that has not run yet is at the head of the queue.
     """
 
-    __slots__ = ("_call", "_file", "_waiting", "_write")
+    __slots__ = ("_call", "_file", "_queue", "_write")
 
     def __init__(self, call: Call[T], file: SqliteFile, queue: Queue, write: bool) -> None:
         self._call = call
         self._file = file
-        self._waiting = queue
+        self._queue = queue
         self._write = write
 
     def enqueue(self) -> None:
         """Queue the transaction. Call this on the event loop, before posting it to the executor."""
-        self._waiting.append(self._call)
+        self._queue.append(self._call)
 
     def __call__(self) -> T:
-        queue = self._waiting
+        queue = self._queue
         if not self._call.done:
             assert queue[0] is self._call
             self._file.run([queue.popleft() for _ in range(min(len(queue), MAX_BATCH))], write=self._write)
