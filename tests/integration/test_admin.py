@@ -2,6 +2,10 @@
 
 import asyncio
 import json
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -77,6 +81,22 @@ async def test_an_unreachable_store_is_reported(scheme, metadata_only):
         await connect_admin(f"{scheme}://127.0.0.1:{free_port()}/ledgers", config=config, metadata_only=metadata_only)
 
 
+async def test_an_operation_fails_while_zookeeper_hangs_and_works_afterwards(zookeeper_server):
+    uri = str(zookeeper_server.uri(zookeeper_server.new_root()))
+    config = ServerConfiguration.from_mapping({"metadataTimeoutSec": 3, "zkTimeout": 4000})
+    async with connect_admin(uri, config=config, metadata_only=True) as admin:
+        created = await admin.cluster.create()
+        zookeeper_server.pause()
+        try:
+            with pytest.raises(MetadataUnavailableError):
+                await admin.bookies.wait_writable(1)
+        finally:
+            zookeeper_server.resume()
+        while not await admin.cluster.is_available():
+            await asyncio.sleep(0.1)
+        assert await admin.cluster.identity() == created
+
+
 async def test_a_cluster_is_created_once_in_an_empty_store(tmp_path):
     uri = f"sqlite://{tmp_path}/meta.db"
     async with connect_admin(uri, metadata_only=True) as admin:
@@ -124,3 +144,11 @@ async def test_the_plain_commands_pause_repair_and_decommission_a_bookie(tmp_pat
         await cluster.add()
         assert await as_json("bookies", "decommission", old.id) == {"bookie": old.id, "cookie_deleted": True}
         assert await bad_copies(admin.client, [ledger]) == []
+
+
+def test_the_programs_of_the_manual_run(shared_uri):
+    page = (Path(__file__).parents[2] / "docs" / "administration.md").read_text()
+    first, blocking = re.findall(r"```python\n(import .*?)```", page, re.DOTALL)
+    for program, expected in ((first, "writable"), (blocking, "paused=False")):
+        source = program.replace("sqlite:///tmp/bk/meta.db", shared_uri)
+        assert expected in subprocess.check_output([sys.executable, "-c", source], text=True)

@@ -32,6 +32,12 @@ async def mark_two(driver: MetadataDriver) -> None:
     await driver.underreplication.mark(9, [BOOKIE, OTHER])
 
 
+def test_a_delay_that_could_not_be_read_back_is_refused(cluster: str) -> None:
+    assert shell("lostbookierecoverydelay", "-s", "5", "-u", cluster)[0] == 0
+    assert shell("lostbookierecoverydelay", "-s", str(2**31), "-u", cluster)[0] == 1
+    assert shell("lostbookierecoverydelay", "-g", "-u", cluster)[1].endswith(": 5\n")
+
+
 def test_marked_ledgers_are_listed_as_java_does(cluster: str) -> None:
     assert shell("listunderreplicated", "-u", cluster)[1] == "Under replicated ledger count: 0\n"
     store(cluster, mark_two)
