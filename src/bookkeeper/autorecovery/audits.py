@@ -41,7 +41,7 @@ ENTRIES_PER_ITERATION = 1000
 
 @dataclass(slots=True)
 class AuditReport:
-    """The result of an audit."""
+    """The ledgers and bookies that a bookie audit or a check of all ledgers found to be under-replicated."""
 
     ledgers: int = 0
     """The number of ledgers examined."""

@@ -40,7 +40,7 @@ def repair_with(
     *,
     pace: Pace | None = None,
 ) -> Repair:
-    """Create a `Repair` from the settings. `pace` replaces the throttle given by them and by `time_share`."""
+    """Create the object that re-replicates ledgers. `pace` overrides the configured rate and `time_share`."""
     context = client.context
     return Repair(
         driver,
@@ -83,7 +83,7 @@ class AutoRecovery:
         return self._driver
 
     def reconfigure(self, config: ServerConfiguration) -> None:
-        """Apply the settings that change at run time."""
+        """Apply new limits on the rate of re-replication while running."""
         self.pace.set_limits(config.replicationRateByBytes, config.replicationTimeShare)
 
     async def run(self) -> None:

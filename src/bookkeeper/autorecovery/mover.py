@@ -98,7 +98,7 @@ class Mover:
         return await self._switch(record, changes)
 
     async def confirm(self) -> bool:
-        """Verify the committed copies again, and return whether there were any. Raises as `commit`.
+        """Verify the moved replicas a second time, and return whether there were any. Raises as `commit` does.
 
         A move that fails this check is reverted if its old bookies are running.
         """

@@ -283,7 +283,7 @@ class Repair:
     async def targets(
         self, record: LedgerMetadata, damage: Damage, excluded: Collection[BookieId] = ()
     ) -> dict[int, BookieId]:
-        """Choose a replacement bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
+        """Choose replacements for a fragment's bad bookies, except `excluded`. Raises `NotEnoughBookiesError`."""
         await self.standing.writable()  # refreshes the placement policy's bookies and groups
         pick = partial(targets, damage.fragment, damage.bad)
         return await self._with_room(record, damage.fragment, pick, self._space.limits.last_copy, excluded)

@@ -162,7 +162,7 @@ class BookieRegistry(Protocol):
         """Register a bookie. Raises `AlreadyRegistered` if another session outlives the wait for its expiry."""
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
-        """Remove the registration. Does nothing if there is none."""
+        """Remove a bookie's registration. Does nothing if there is none."""
 
     async def is_registered(self, bookie_id: BookieId) -> bool: ...
 
@@ -206,7 +206,7 @@ class LedgerLock(Protocol):
     lost: asyncio.Event
 
     async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
-        """Add `replicas` to the ledger's mark, then compare-and-set its record, only if the store still has this lock.
+        """Mark `replicas` as missing and compare-and-set the ledger's metadata, only if this lock is still held.
 
         This marking does not count as a change for `mark_replicated`. Raises `SessionLost`, `NoSuchLedger`;
         `VersionConflict`, also if an attempt without a response was applied.

@@ -104,7 +104,7 @@ class Keys:
         return stored.startswith(self._prefixes[Topic.TREE])
 
     def is_counter(self, stored: bytes) -> bool:
-        """Whether the key is a child counter of the tree, whose version no caller sees."""
+        """Return whether an etcd key counts a tree record's children. No caller sees such a key's version."""
         return stored.endswith(b"/") and self.in_tree(stored)
 
     def removal_marker(self, stored: bytes) -> bytes:

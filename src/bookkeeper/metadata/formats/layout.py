@@ -18,7 +18,6 @@ HIERARCHICAL = "org.apache.bookkeeper.meta.HierarchicalLedgerManagerFactory"
 LONG_HIERARCHICAL = "org.apache.bookkeeper.meta.LongHierarchicalLedgerManagerFactory"
 LEGACY_HIERARCHICAL = "org.apache.bookkeeper.meta.LegacyHierarchicalLedgerManagerFactory"
 FLAT = "org.apache.bookkeeper.meta.FlatLedgerManagerFactory"
-MS = "org.apache.bookkeeper.meta.MSLedgerManagerFactory"
 ETCD = "org.apache.bookkeeper.metadata.etcd.EtcdLedgerManagerFactory"
 
 DEFAULT = LedgerLayout(HIERARCHICAL, 1)

@@ -165,11 +165,7 @@ class EphemeralSession:
                 names, _ = await self.zk.children(directory)
             except NoNode:
                 return
-            for name in names:
-                path = f"{directory}/{name}"
-                stat = await self.zk.exists(path)
-                if stat is not None and self.zk.owns(stat) and not self.nodes.knows(path):
-                    self.nodes.disown(path)
+            await self.nodes.disown_untracked(directory, names)
 
 
 class ZooKeeperEphemeral:

@@ -137,6 +137,10 @@ class ZooKeeperLayout:
         assert self._manager is not None
         return self._manager
 
+    async def ledger_path(self, ledger_id: int) -> str:
+        """Return the absolute path of a ledger's znode in this cluster's layout."""
+        return f"{self._root}/{(await self.open()).scheme.path(ledger_id)}"
+
     async def ensure(self, first: Manager) -> None:
         """Load and check the cluster's ledger manager. If no LAYOUT is stored, write one that names `first`."""
         outdated = self._zk.instance_outdated

@@ -74,16 +74,13 @@ class ZooKeeperLedgers:
         self._random = random
         self._pacer = pacer
 
-    async def _path(self, ledger_id: int) -> str:
-        return f"{self._root}/{(await self._layout.open()).scheme.path(ledger_id)}"
-
     # --- one record ---
 
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
         if metadata.format_version >= 3:
             metadata = replace(metadata, ctoken=self._random.randrange(1, TOKEN_LIMIT))
         data = serialize(metadata)
-        path = await self._path(ledger_id)
+        path = await self._layout.ledger_path(ledger_id)
         try:
             await self._zk.create_with_parents(path, data)
         except NodeExists as error:
@@ -105,7 +102,7 @@ class ZooKeeperLedgers:
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
         try:
-            data, stat = await self._zk.get(await self._path(ledger_id), fresh=fresh)
+            data, stat = await self._zk.get(await self._layout.ledger_path(ledger_id), fresh=fresh)
         except NoNode:
             raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         return _record(ledger_id, data, stat)
@@ -114,7 +111,7 @@ class ZooKeeperLedgers:
         if metadata.state is LedgerState.IN_RECOVERY:
             await self._before_recovery(ledger_id)
         data = serialize(metadata)
-        path = await self._path(ledger_id)
+        path = await self._layout.ledger_path(ledger_id)
         try:
             stat = await self._zk.set(path, data, expected)
         except BadVersion as error:
@@ -131,7 +128,7 @@ class ZooKeeperLedgers:
         Raises `SessionLost`, `VersionConflict` and `NoSuchLedger`.
         """
         ledger_id = metadata.ledger_id
-        write = Write(await self._path(ledger_id), serialize(metadata), expected)
+        write = Write(await self._layout.ledger_path(ledger_id), serialize(metadata), expected)
         try:
             if not lock.lost.is_set():
                 await self._zk.transact([Check(lock.path), write], session=lock.session)
@@ -144,7 +141,7 @@ class ZooKeeperLedgers:
         raise SessionLost(f"the replication lock of ledger {ledger_id} was lost")
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
-        path = await self._path(ledger_id)
+        path = await self._layout.ledger_path(ledger_id)
         try:
             await self._zk.delete(path, expected)
         except NoNode:
@@ -181,7 +178,7 @@ class ZooKeeperLedgers:
             while not self._zk.closed():
                 try:
                     if subscription is None:
-                        subscription = Subscription(self._zk, await self._path(ledger_id))
+                        subscription = Subscription(self._zk, await self._layout.ledger_path(ledger_id))
                     found = await subscription.data()
                     record = None if found is None else _record(ledger_id, *found)
                 except MetadataError as error:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import UserDict
+from collections.abc import Iterable
 
 from ...errors import MetadataError, SessionLost
 from ...runtime.tasks import TaskScope
@@ -104,6 +105,13 @@ class OwnedNodes:
         owned.lost.set()
         if self._zk.connected:
             self._tasks.spawn(self._clean_up(owned), name="drop-disowned")
+
+    async def disown_untracked(self, directory: str, names: Iterable[str]) -> None:
+        """Delete those of a directory's children that belong to this session, but to no caller."""
+        for path in (f"{directory}/{name}" for name in names):
+            stat = await self._zk.exists(path)
+            if stat is not None and self._zk.owns(stat) and not self.knows(path):
+                self.disown(path)
 
     async def release(self, owned: OwnedNode) -> None:
         """Delete an owned node, unless it is already lost. After a failure, the deletion is retried in the

@@ -41,18 +41,15 @@ class ZooKeeperRestores:
     async def skip_ids(self, issued: int, held: Sequence[int] = ()) -> None:
         await self._ids.skip(issued, held, self._wall_ms())
 
-    async def _path(self, ledger_id: int) -> str:
-        return f"{self._zk.root}/{(await self._layout.open()).scheme.path(ledger_id)}"
-
     async def export_ledger(self, ledger_id: int) -> tuple[bytes, int] | None:
         try:
-            data, stat = await self._zk.get(await self._path(ledger_id))
+            data, stat = await self._zk.get(await self._layout.ledger_path(ledger_id))
         except NoNode:
             return None
         return data, stat.ctime
 
     async def import_ledger(self, ledger_id: int, data: bytes) -> None:
-        await self._zk.create_with_parents(await self._path(ledger_id), data, exist_ok=True)
+        await self._zk.create_with_parents(await self._layout.ledger_path(ledger_id), data, exist_ok=True)
 
     async def set_instance_id(self, expected: str | None, instance_id: str) -> None:
         zk, path = self._zk, f"{self._zk.root}/INSTANCEID"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import aclosing
 
 from ....errors import ConfigurationError, CorruptMetadata, MetadataError, ServiceUnavailable, SessionLost
 from ....runtime.tasks import TaskScope
@@ -96,11 +97,7 @@ class ZooKeeperAuditorElection:
 
     async def _drop_forgotten(self) -> None:
         """Delete this session's untracked votes, which a creation without a response may have left."""
-        for name in await self._names():
-            path = f"{self._directory}/{name}"
-            stat = await self._zk.exists(path)
-            if stat is not None and self._zk.owns(stat) and not self.votes.knows(path):
-                self.votes.disown(path)
+        await self.votes.disown_untracked(self._directory, await self._names())
 
     async def _names(self) -> list[str]:
         """List the znode names of all votes, oldest first."""
@@ -136,20 +133,16 @@ class ZooKeeperAuditorElection:
     async def _watch_own(self, vote: OwnedNode) -> None:
         """Watch the auditor's vote, and flag its leadership as lost once the vote is deleted."""
         subscription = Subscription(self._zk, vote.path)
-        failures = 0
-        try:
-            while not vote.lost.is_set() and not self._zk.closed():
-                try:
-                    if await subscription.stat() is None:
-                        self.votes.forget(vote)
-                        return
-                except MetadataError as error:
-                    failures = await self._pacer.after_failure("watch of the auditor's vote", error, failures)
-                    continue
-                failures = 0
-                await subscription.changed()
-        finally:
-            subscription.close()
+
+        async def read() -> tuple[bool, bool]:
+            gone = vote.lost.is_set() or await subscription.stat() is None
+            return gone, gone
+
+        async with aclosing(subscription.follow(read, self._pacer, "the auditor's vote")) as states:
+            async for gone in states:
+                if gone:
+                    self.votes.forget(vote)
+                    return
 
     async def current(self) -> BookieId | None:
         for name in await self._names():

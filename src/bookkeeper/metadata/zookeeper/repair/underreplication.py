@@ -95,12 +95,10 @@ class ZooKeeperUnderreplication(RepairSwitches):
         self, zk: ZooKeeper, settings: ZooKeeperSettings, runtime: Runtime, tasks: TaskScope, records: ZooKeeperLedgers
     ) -> None:
         super().__init__(zk, Pacer(runtime))
-        self._zk = zk
         self.records = records
         self._runtime = runtime
         self._settings = settings
         self._random: Random = runtime.random("zookeeper-poll")
-        self._base = zk.root + "/underreplication"
         self._ledgers = self._base + "/ledgers"
         self._locks = self._base + "/locks"
         self.locks = OwnedNodes(zk, tasks)
