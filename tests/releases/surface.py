@@ -47,6 +47,9 @@ DOCUMENTED = {
 }
 """The public names of modules that are otherwise internal."""
 
+INTERNAL = {"bookkeeper.errors.text_of"}
+"""Helpers that the project's packages share. They are in a public module, but are not offered to applications."""
+
 CONSTRUCTED = {"Acls", "Broker", "EmbeddedCluster", "Topics"}
 """Applications call these classes; other handles come from factory functions."""
 
@@ -107,7 +110,7 @@ def api():
         else:
             keys = getattr(module, "__all__", None) or [key for key, value in vars(module).items() if is_ours(value)]
         for key in keys:
-            if key.startswith("_") and key != "__version__":
+            if (key.startswith("_") and key != "__version__") or f"{module_name}.{key}" in INTERNAL:
                 continue
             name, value = f"{module_name}.{key}", getattr(module, key)
             yield name
