@@ -135,7 +135,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Autorecovery has been disabled for an hour"
-          description: "Run `bookkeeper shell autorecovery -enable` after maintenance."
+          description: "Run `bookkeeper repair resume` after maintenance."
 
       - alert: BookKeeperUnderReplicatedLedgers
         expr: max by (job) (cluster_underreplicated_ledgers) > 0

@@ -161,7 +161,7 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper}
             exp_annotations:
               summary: "Autorecovery has been disabled for an hour"
-              description: "Run `bookkeeper shell autorecovery -enable` after maintenance."
+              description: "Run `bookkeeper repair resume` after maintenance."
 
   - interval: 1m
     input_series:

@@ -461,7 +461,7 @@ class ServerConfiguration(StoreSettings):
     indexDirectories: StringList | None = None
     """Directories for indexes, one per ledger directory. Default: the ledger directories."""
     allowStorageExpansion: bool = False
-    """Accept new empty directories at startup. DbLedgerStorage needs `shell expand-storage` instead."""
+    """Accept new empty directories at startup. DbLedgerStorage needs `disks add` instead."""
     allowMultipleDirsUnderSameDiskPartition: bool = True
     """Allow several directories of one kind on the same file system."""
     diskUsageThreshold: float = Field(0.95, gt=0, lt=1)

@@ -490,7 +490,7 @@ class AlreadyRegistered(MetadataError):
 
 
 class NotInitialized(MetadataError, NotFoundError):
-    """There is no cluster at this root: run `bookkeeper shell initnewcluster`."""
+    """There is no cluster at this root: run `bookkeeper metadata init`."""
 
 
 class LayoutExists(MetadataError, AlreadyExistsError):

@@ -119,7 +119,7 @@ async def test_one_disk_of_three_fails(disks, new_cluster, connect, engine, how)
     await asyncio.to_thread(bookie.start)
     await verify()
     await asyncio.to_thread(bookie.stop, signal.SIGTERM)
-    assert "restore-disk" in (await command("config", "check", "--java", "--conf", bookie.conf, code=1)).output
+    assert "disks restore" in (await command("config", "check", "--java", "--conf", bookie.conf, code=1)).output
     subprocess.run(["umount", disks[0]], check=True)
     mount_new(disks[0])
     await command("shell", "restore-disk", disks[0], "--conf", bookie.conf)

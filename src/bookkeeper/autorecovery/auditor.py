@@ -243,7 +243,7 @@ class Auditor:
         if not seen.plausible and not self._asked:
             log.warning(
                 "%d of %d bookies are unavailable, which suggests a network partition, so no ledgers are marked; "
-                "run `bookkeeper shell triggeraudit` to mark them anyway",
+                "run `bookkeeper repair audit` to mark them anyway",
                 *(seen.absent, seen.members),
             )
             self._losses.declined()

@@ -1,4 +1,4 @@
-"""Moves replicas to other bookies. Repair, `shell recover`, rebalancing and the Spark jobs all use this sequence.
+"""Moves replicas to other bookies. Repair, `repair recover`, rebalancing and the Spark jobs all use this sequence.
 
 It keeps one invariant, wherever the process dies: every replica that the metadata names is complete, or its ledger is
 marked as under-replicated.

@@ -200,7 +200,7 @@ class Unrecoverable:
         for root in health.unread if health else ():
             if f"{bookie}:{root}".rstrip("/") not in self._gone:
                 yield (
-                    f"the disk {root} of {bookie} may hold entries: run `bookkeeper shell restore-disk {root}` there, "
+                    f"the disk {root} of {bookie} may hold entries: run `bookkeeper disks restore {root}` there, "
                     f"or pass --gone {bookie}:{root}"
                 )
         if bookie in survivors.unlisted or (bookie in survivors.unsure and health is None):

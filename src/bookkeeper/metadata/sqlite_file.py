@@ -154,7 +154,7 @@ class SqliteFile:
             raise NotInitialized(
                 f"there is no metadata file {self.path}: check the address; "
                 "if the file was lost, run `bookkeeper metadata restore FILE`; "
-                "for a new cluster, run `bookkeeper shell initnewcluster`"
+                "for a new cluster, run `bookkeeper metadata init`"
             )
         if create:
             with contextlib.suppress(OSError):  # the file holds ledger passwords; SQLite reports any real problem

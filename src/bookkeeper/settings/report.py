@@ -87,7 +87,7 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
     for root, path in in_use.items():
         report.warnings.append(f"{root} is out of use, and {path} replaces it")
         report.java_obstacles.append(
-            f"Java refuses to start while {path} replaces {root}: run `bookkeeper shell restore-disk` or `remove-disk`"
+            f"Java refuses to start while {path} replaces {root}: run `bookkeeper disks restore` or `disks remove`"
         )
     report.ignored = [key for key, value in sources.values.items() if value and key in IGNORED_KEYS | WITHOUT_EFFECT]
     with report.step():

@@ -42,13 +42,13 @@ async def test_w15_damage_that_nobody_has_seen(operating: Operating) -> None:
         await op.cluster.terminate(victim)
         await rot(op, victim, ledger, entry)
         await op.cluster.restart(victim)
-        look = "bookkeeper shell why $LEDGER $ENTRY"
+        look = "bookkeeper ledger why $LEDGER $ENTRY"
         assert (await op.extra(look, LEDGER=ledger, ENTRY=entry)).count("has a good copy") == 2
         assert not await op.has_all_copies()
         await op.command("shell autorecovery -enable")
         await op.run("bookkeeper shell forceauditchecks -calc")
         auditor = await op.auditor()
-        await op.run("bookkeeper shell whoisauditor")
+        await op.run("bookkeeper repair status")
         await op.cluster.terminate(auditor)
         await op.cluster.restart(auditor)
         await until(op.has_all_copies, "every copy is good again", pause=PAUSE_SECONDS)

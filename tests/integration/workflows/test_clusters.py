@@ -16,7 +16,7 @@ async def test_w01_a_cluster_is_made(operating: Operating) -> None:
     async with operating() as op:
         instance = await op.run("bookkeeper shell whatisinstanceid")
         assert re.search(r"InstanceId: [0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", instance.strip())
-        assert "already" in await op.run("bookkeeper shell initnewcluster", code=1)
+        assert "already" in await op.run("bookkeeper metadata init", code=1)
         assert await op.command("shell whatisinstanceid") == instance
         await op.run("bookkeeper bookies list --wait 3")
         listed = await op.extra("bookkeeper shell listbookies -rw")

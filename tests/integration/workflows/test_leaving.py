@@ -16,7 +16,7 @@ async def test_w08_a_bookie_is_taken_out_of_service(operating: Operating) -> Non
             await op.write()
         gone = await op.busiest()
         await op.auditor()
-        decommission = "bookkeeper shell decommissionbookie -bookieid $BOOKIE"
+        decommission = "bookkeeper bookies decommission $BOOKIE"
         assert "is not shutdown yet" in await op.run(decommission, code=1, BOOKIE=gone.id)
         await op.command("shell autorecovery -disable")
         await op.cluster.terminate(gone)
@@ -43,10 +43,10 @@ async def test_w09_a_bookie_is_drained_while_it_serves(operating: Operating) -> 
         before = await op.naming(drained.id)
         open_ledger = await op.open()
         assert await op.naming(drained.id) == before != []
-        said = await op.run("bookkeeper shell recover $BOOKIE -sk -f", BOOKIE=drained.id)
+        said = await op.run("bookkeeper repair recover $BOOKIE --skipOpenLedgers --force", BOOKIE=drained.id)
         assert said.count("Recovered ledger") == len(before)
         assert f"summary: [ {drained.id}=0 ]" in await op.extra(
-            "bookkeeper shell recover $BOOKIE -q", BOOKIE=drained.id
+            "bookkeeper repair recover $BOOKIE -q", BOOKIE=drained.id
         )
         await open_ledger.close()
         await op.is_sound("read-only")
@@ -66,12 +66,12 @@ async def test_w10_a_dead_bookie_is_made_up_for_by_hand(operating: Operating) ->
         records = {ledger: await op.bk.get_versioned_metadata(ledger) for ledger in op.written}
         listed = await op.extra("bookkeeper shell recover $BOOKIE -q", BOOKIE=gone.id)
         assert all(f"ledger {ledger} : CLOSED" in listed for ledger in ledgers)
-        planned = await op.run("bookkeeper shell recover $BOOKIE -dr", BOOKIE=gone.id)
+        planned = await op.run("bookkeeper repair recover $BOOKIE --dryrun", BOOKIE=gone.id)
         assert planned.count("Would recover ledger") == len(ledgers)
         assert {ledger: await op.bk.get_versioned_metadata(ledger) for ledger in op.written} == records
         await op.extra("bookkeeper shell recover $BOOKIE -l $LEDGER -f", BOOKIE=gone.id, LEDGER=ledgers[0])
         assert await op.naming(gone.id) == ledgers[1:]
-        await op.run("bookkeeper shell recover $BOOKIE -d -f", BOOKIE=gone.id)
+        await op.run("bookkeeper repair recover $BOOKIE --deleteCookie --force", BOOKIE=gone.id)
         await op.extra("bookkeeper shell autorecovery -enable")
         await op.is_sound()
 
@@ -80,7 +80,9 @@ async def test_w10_a_dead_bookie_is_made_up_for_by_hand(operating: Operating) ->
             await op.write()
         wide = await op.write(ensemble_size=3, write_quorum=3)
         await op.lose(next_one)
-        assert "could not be recovered" in await op.run("bookkeeper shell recover $BOOKIE -d -f", 1, BOOKIE=next_one.id)
+        assert "could not be recovered" in await op.run(
+            "bookkeeper repair recover $BOOKIE --deleteCookie --force", 1, BOOKIE=next_one.id
+        )
         await op.extra("bookkeeper shell recover $BOOKIE -sku -f", BOOKIE=next_one.id)
         assert wide in await op.naming(next_one.id)
         assert str(next_one.id) in await op.command("shell listbookies -a")

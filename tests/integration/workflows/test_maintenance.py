@@ -59,7 +59,7 @@ async def test_w11_a_failed_disk_is_replaced(operating: Operating) -> None:
         await op.lose(anew)
         lose_disks(anew)
         assert "no cookie in" in await op.refuses(anew)
-        await op.run("bookkeeper shell decommissionbookie -bookieid $BOOKIE", BOOKIE=anew.id)
+        await op.run("bookkeeper bookies decommission $BOOKIE", BOOKIE=anew.id)
         await op.cluster.restart(anew)
         await op.is_sound()
 
@@ -83,7 +83,7 @@ async def test_w11_a_failed_disk_is_replaced(operating: Operating) -> None:
         await op.cluster.terminate(refilled)
         directory = refilled.directory
         more = {"ledgerDirectories": f"{directory}/ledgers,{directory}/more", "allowStorageExpansion": "true"}
-        assert "shell expand-storage" in await op.refuses(refilled, **more)
+        assert "disks add" in await op.refuses(refilled, **more)
         await op.restart(refilled, ledgerDirectories=f"{directory}/ledgers")
 
 
@@ -106,7 +106,7 @@ async def test_w12_cookies(operating: Operating, tmp_path: Path) -> None:
         home = bookie.directory
         await op.command(f"shell cookie_generate {bookie.id} -j {home}/journal -l {home}/ledgers -o {made}")
         assert made.read_bytes() == file.read_bytes()
-        await op.run("bookkeeper shell repair-cookie --conf $CONF", CONF=bookie.configuration)
+        await op.run("bookkeeper disks repair-cookie --conf $CONF", CONF=bookie.configuration)
         assert await op.command(f"shell cookie_get {bookie.id}") == before
         await op.cluster.restart(bookie)
         await op.is_sound()

@@ -22,7 +22,7 @@ async def test_w04_a_bookie_dies(operating: Operating) -> None:
         await op.lose(gone)
         await op.extra("bookkeeper shell queryautorecoverystatus")
         await op.forgets(gone.id)
-        assert await op.run("bookkeeper shell listunderreplicated -pmr -prw") == "Under replicated ledger count: 0\n"
+        assert await op.run("bookkeeper repair list") == "Under replicated ledger count: 0\n"
         assert f"bookies down: {gone.id}" in await op.run("bookkeeper doctor", code=1)
         await op.is_sound("lost-bookies")
         await op.cluster.restart(gone)
@@ -61,7 +61,7 @@ async def test_w07_no_repair_for_a_while(operating: Operating) -> None:
         for _ in range(4):
             await op.write()
         await op.auditor()
-        await op.run("bookkeeper shell autorecovery -disable")
+        await op.run("bookkeeper repair pause")
         gone = await op.busiest()
         await op.lose(gone)
         before = await op.naming(gone.id)
@@ -69,7 +69,7 @@ async def test_w07_no_repair_for_a_while(operating: Operating) -> None:
         assert "repair-disabled" in await op.command("doctor --json", code=1)
         assert await op.marked() == []
         assert await op.naming(gone.id) == before != []
-        await op.run("bookkeeper shell autorecovery -enable")
+        await op.run("bookkeeper repair resume")
         await op.extra("bookkeeper shell listunderreplicated -c")
         await op.forgets(gone.id)
         await op.is_sound("lost-bookies")

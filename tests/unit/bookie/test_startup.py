@@ -195,7 +195,7 @@ async def test_losing_the_session_is_survived(tmp_path: Path) -> None:
 
 async def test_without_a_cluster_the_start_says_what_to_do(tmp_path: Path) -> None:
     """JH-15, FX-58, gap G5."""
-    await refuses(tmp_path, NotInitialized, "initnewcluster", ExitCode.SERVER_EXCEPTION, RealRuntime())
+    await refuses(tmp_path, NotInitialized, "metadata init", ExitCode.SERVER_EXCEPTION, RealRuntime())
 
 
 async def test_a_port_in_use_is_named(tmp_path: Path) -> None:
@@ -255,7 +255,7 @@ async def test_ledger_directories_cannot_be_added_with_db_storage(tmp_path: Path
         pass
     both = [str(tmp_path / "ledgers"), str(tmp_path / "more")]
     settings = {"ledgerDirectories": both, "allowStorageExpansion": True}
-    await refuses(tmp_path, InvalidCookieError, "expand-storage", ExitCode.SERVER_EXCEPTION, runtime, **settings)
+    await refuses(tmp_path, InvalidCookieError, "disks add", ExitCode.SERVER_EXCEPTION, runtime, **settings)
 
 
 async def test_ledger_directories_cannot_change_places_with_db_storage(tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path, 
 async def test_a_blank_disk_without_a_substitute_is_not_called_restored(host):
     shutil.rmtree(disk := host.disks[1])
     disk.mkdir()
-    assert f"remove-disk {disk}" in (await host.shell("restore-disk", disk, 2)).output
+    assert f"disks remove {disk}" in (await host.shell("restore-disk", disk, 2)).output
 
 
 @ENGINES
@@ -169,7 +169,7 @@ async def test_interrupted_commands_lose_nothing(host, monkeypatch, step):
 @pytest.mark.parametrize("engine", [DB])
 async def test_a_disk_that_is_missing_at_startup_needs_the_operator(host):
     shutil.rmtree(host.disks[0])
-    with pytest.raises(InvalidCookieError, match="remove-disk"):
+    with pytest.raises(InvalidCookieError, match="disks remove"):
         await host.check()
     assert "from other bookies" in (await host.shell("remove-disk", host.disks[0])).output
     async with host.bookie() as bookie:

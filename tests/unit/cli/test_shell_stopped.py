@@ -140,7 +140,7 @@ def test_updatecookie_refuses_to_expand_db_storage(conf: Path) -> None:
     stamp(conf, IP)
     conf.write_text(conf.read_text().replace("/l\n", f"/l,{conf.parent}/more\n"))
     code, _, err = shell(conf, "updatecookie", "-e")
-    assert (code, "shell expand-storage" in err) == (1, True)
+    assert (code, "disks add" in err) == (1, True)
 
 
 @pytest.mark.parametrize("words", [[], ["-list", "-delete"], ["-list", "force"], ["-b", "nickname"]])

@@ -172,7 +172,7 @@ async def test_clusters_in_one_file_do_not_see_each_other(drivers: Drivers) -> N
     await p.registration.register(A, Mode.WRITABLE, INFO)
     assert [found async for found in q.ledgers.ranges()] == []
     for listing in q.discovery.list(Mode.WRITABLE), q.discovery.list_all():
-        with pytest.raises(NotInitialized, match="initnewcluster"):
+        with pytest.raises(NotInitialized, match="metadata init"):
             await listing
     assert await q.admin.nuke()
     assert await p.admin.exists()
@@ -389,7 +389,7 @@ async def test_a_change_whose_caller_was_cancelled_is_told_to_watches(drivers: D
 
 async def test_an_address_that_leads_nowhere_makes_no_store(drivers: Drivers) -> None:
     driver = drivers.new()
-    with pytest.raises(NotInitialized, match="initnewcluster"):
+    with pytest.raises(NotInitialized, match="metadata init"):
         await driver.open()
     assert list(drivers.path.parent.iterdir()) == []
 

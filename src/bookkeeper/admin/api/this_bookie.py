@@ -152,6 +152,6 @@ class ThisBookieEndpoints:
             return text("Not found method. Should be PUT method", 404)
         return text(
             "Exception while updating cookie for storage expansion: directories cannot be added at run time; "
-            "stop the bookie and run `bookkeeper shell expand-storage`",
+            "stop the bookie and run `bookkeeper disks add`",
             500,
         )

@@ -104,7 +104,7 @@ class Sources:
                 return found
         ledger_id, entry_id = self._fragment.ledger_id, entry_ids[0]
         raise ReadError(
-            f"entry {entry_id} has no readable copy; see `bookkeeper shell why {ledger_id} {entry_id}`",
+            f"entry {entry_id} has no readable copy; see `bookkeeper ledger why {ledger_id} {entry_id}`",
             ledger_id=ledger_id,
             entry_id=entry_id,
         )

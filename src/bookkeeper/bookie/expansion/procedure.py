@@ -1,4 +1,4 @@
-"""The steps of `shell expand-storage` (spec bookie-server §1.9).
+"""The steps of `disks add` (spec bookie-server §1.9).
 
 While data moves, neither the old nor the new list of directories finds all of it. The cookie of the first ledger
 directory is therefore replaced first, by `EXPANDING` followed by the new cookie. No bookie can parse that, not even

@@ -77,7 +77,7 @@ async def check_cookies(
     if not await driver.admin.exists():
         raise NotInitialized(
             f"there is no cluster in the metadata store {config.metadataServiceUri or config.zkServers}: "
-            "run `bookkeeper shell initnewcluster` first"
+            "run `bookkeeper metadata init` first"
         )
     if config.dataIntegrityChecking:
         await _catch_up(driver, identity.bookie_id)
@@ -148,14 +148,14 @@ def copy_marks(files: Files, directories: Directories, added: Sequence[str]) -> 
 
 
 def _refuse_added_directories(files: Files, config: ServerConfiguration, stored: list[Versioned[Cookie]]) -> None:
-    """Raise `InvalidCookieError` if ledger directories were added that require `shell expand-storage` to run first."""
+    """Raise `InvalidCookieError` if ledger directories were added that require `disks add` to run first."""
     for cookie in stored:
         known = cookie.value.ledger_dir_names()
         added = set(known) < set(config.ledgerDirectories)
         if added and (not config.allowStorageExpansion or choose_engine(files, config).chosen == DB):
             raise InvalidCookieError(
                 f"ledgerDirectories: {','.join(config.ledgerDirectories)} is configured, the cookie says "
-                f"{','.join(known)}: to add a directory, run `bookkeeper shell expand-storage` first"
+                f"{','.join(known)}: to add a directory, run `bookkeeper disks add` first"
             )
 
 
@@ -192,7 +192,7 @@ def _facts(files: Files, root: str) -> DirectoryFacts:
         return DirectoryFacts(root, None, empty)
     data = files.read_bytes(version_file)
     if data.startswith(EXPANDING):
-        raise InvalidCookieError("adding a ledger directory is unfinished: run `bookkeeper shell expand-storage` again")
+        raise InvalidCookieError("adding a ledger directory is unfinished: run `bookkeeper disks add` again")
     try:
         return DirectoryFacts(root, parse_cookie(data), empty)
     except CorruptMetadata as error:

@@ -98,7 +98,7 @@ def _local(files: Files, root: str) -> Cookie | None:
         _refuse(f"{root} holds no data: mount or copy it, or follow 'Replace a disk' in docs/failures.md")
     data = files.read_bytes(f"{current(root)}/{VERSION_FILE}") if VERSION_FILE in names else b""
     if data.startswith(EXPANDING) or NEXT_VERSION_FILE in names:
-        _refuse(f"a change of {root} is unfinished: repeat `expand-storage`, `restore-disk` or `remove-disk`")
+        _refuse(f"a change of {root} is unfinished: repeat `disks add`, `disks restore` or `disks remove`")
     return _parsed(data)
 
 
@@ -117,8 +117,8 @@ def _check_same_bookie(where: str, found: Cookie, wanted: Cookie) -> None:
     ):
         if len(before) != len(after) or (before != after and sorted(before) == sorted(after)):
             _refuse(
-                f"{key} was {','.join(before)}: keep their number and order. `expand-storage` adds a disk, and "
-                "`remove-disk` removes one"
+                f"{key} was {','.join(before)}: keep their number and order. `disks add` adds a disk, and "
+                "`disks remove` removes one"
             )
         for old, new in zip(before, after, strict=True):
             if basename(old).startswith(SUBSTITUTE_PREFIX) and basename(old) != basename(new):

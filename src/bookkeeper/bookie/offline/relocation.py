@@ -1,4 +1,4 @@
-"""`shell remove-disk` moves a bookie directory's data to another disk, and `shell restore-disk` moves it back.
+"""`disks remove` moves a bookie directory's data to another disk, and `disks restore` moves it back.
 
 A bookie that takes a disk back by itself makes the same move. The old location stays in use until the copy is durable
 and verified and the cookies have changed, so a move can be interrupted and repeated.
@@ -39,7 +39,7 @@ async def restore_disk(
         if not files.exists(f"{current(root)}/{VERSION_FILE}"):
             raise ConfigurationError(
                 f"{root} has no cookie, and no substitute to move to it. Mount its disk; or if that is lost and this "
-                f"is a new one, first run `bookkeeper shell remove-disk {root}`"
+                f"is a new one, first run `bookkeeper disks remove {root}`"
             )
         return None
     if not files.is_dir(root):

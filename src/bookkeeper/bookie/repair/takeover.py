@@ -219,7 +219,7 @@ class IndexCheck:
         if left := sorted(filter(self._storage.ledger_exists, self._index.table.unverified.copy())):
             self.problem = (
                 f"the index files of ledgers {', '.join(map(str, left))} cannot be checked, because "
-                f"{', '.join(self._unreadable)} cannot be read to the end. Re-replicate each with `bookkeeper shell "
+                f"{', '.join(self._unreadable)} cannot be read to the end. Re-replicate each with `bookkeeper repair "
                 f"recover --ledger N BOOKIE`, or remove {self._marker} to accept that entries may be missing"
             )
             log.error("%s", self.problem)

@@ -38,7 +38,7 @@ OLDEST_LAYOUT_VERSION = 3
 
 _VERSION = re.compile(r"[+-]?[0-9]{1,9}")
 
-_MOVED = "If a directory has moved with its data, run `bookkeeper shell repair-cookie`"
+_MOVED = "If a directory has moved with its data, run `bookkeeper disks repair-cookie`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,8 +200,7 @@ def _same_directories(what: str, configured: str, stored: str) -> None:
     if configured != stored:
         raise InvalidCookieError(
             f"{what}: {_readable(configured)} is configured, the cookie says {_readable(stored)}: configure what the "
-            "cookie says; only ledger and index directories can be added, with `bookkeeper shell expand-storage`. "
-            + _MOVED
+            "cookie says; only ledger and index directories can be added, with `bookkeeper disks add`. " + _MOVED
         )
 
 
@@ -260,7 +259,7 @@ class StartDecision:
 _NOT_A_MEMBER = (
     "the directories have cookies but the metadata store has none. If this bookie was decommissioned, start it on "
     "empty directories; in Kubernetes, delete its volume claims and then its pod. Otherwise keep the data, and run "
-    "`bookkeeper shell repair-cookie`"
+    "`bookkeeper disks repair-cookie`"
 )
 
 
@@ -299,9 +298,9 @@ def decide_start(
     if not allow_expansion:
         raise InvalidCookieError(
             f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/failures.md: give "
-            "up a ledger or index disk with `bookkeeper shell remove-disk`, and after the loss of a journal start once "
+            "up a ledger or index disk with `bookkeeper disks remove`, and after the loss of a journal start once "
             "with dataIntegrityChecking=true and dataIntegrityStampMissingCookies=true. If only the cookie is lost, "
-            "run `bookkeeper shell repair-cookie`"
+            "run `bookkeeper disks repair-cookie`"
         )
     known = [name for cookie in _all_cookies(stored, directories) for name in _data_dirs(cookie)]
     lost = [directory.path for directory in missing if directory.path in known]
@@ -367,7 +366,7 @@ def explaining_outdated_store(
         raise InvalidCookieError(
             f"the cookie in the metadata store lists {_directory_list(old)}, but the configuration and all local "
             f"cookies list {_directory_list(master)}. If the metadata was restored from a backup taken before this "
-            "bookie's directories changed, run `bookkeeper shell repair-cookie`. Otherwise check whether another "
+            "bookie's directories changed, run `bookkeeper disks repair-cookie`. Otherwise check whether another "
             "bookie uses this id"
         ) from None
 

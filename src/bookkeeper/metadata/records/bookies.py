@@ -172,7 +172,7 @@ class Discovery:
 def _listed(tx: Transaction, table: Topic) -> tuple[Version, list[str]]:
     """Return a table's revision and keys. Raises `NotInitialized` if there is no cluster."""
     if tx.get(Topic.CLUSTER, INSTANCE_ID) is None:
-        raise NotInitialized("there is no cluster at this address: `bookkeeper shell initnewcluster` makes one")
+        raise NotInitialized("there is no cluster at this address: `bookkeeper metadata init` makes one")
     return _list(tx, table)
 
 

@@ -4,7 +4,7 @@
   repaired ledger no longer names a lost bookie, so a rerun continues after that limit or after a crash.
 - Ledgers are grouped into units of about `targetPartitionBytes`, largest first, to avoid stragglers. A ledger is never
   split, because only the holder of its lock may change its metadata (`repairing`).
-- Tasks use the code of `bookkeeper shell recover` (`autorecovery.manual`): they copy the entries, and then update the
+- Tasks use the code of `bookkeeper repair recover` (`autorecovery.manual`): they copy the entries, and then update the
   metadata by compare-and-set.
 - Open ledgers are left to their writers, which replace a lost bookie at the next add, unless `recover_open` is set.
 

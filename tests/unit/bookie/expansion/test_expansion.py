@@ -93,7 +93,7 @@ def keep_ledgers_without_metadata(monkeypatch):
 async def test_a_new_disk_relieves_full_ones(tmp_path, engine, caplog):
     host = Host(tmp_path, engine, size=MB)
     await host.populate()
-    with pytest.raises(InvalidCookieError, match="expand-storage"):
+    with pytest.raises(InvalidCookieError, match="disks add"):
         await host.check()
     for disk in host.disks[:2]:
         host.runtime.files.fill(disk)

@@ -97,7 +97,7 @@ class FileIndex(StorageIndex):
         if ledger_id in self.table.incomplete:
             raise IndexDamagedError(
                 f"the index file and entry logs of ledger {ledger_id} are both damaged, so entries are missing here: "
-                f"re-replicate it with `bookkeeper shell recover --ledger {ledger_id} BOOKIE`"
+                f"re-replicate it with `bookkeeper repair recover --ledger {ledger_id} BOOKIE`"
             )
 
     def get_many(self, keys: Sequence[tuple[int, int]]) -> list[int]:

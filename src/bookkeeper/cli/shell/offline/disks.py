@@ -81,7 +81,7 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     """Take a ledger or index directory of a stopped bookie out of use, and print the settings without it.
 
     A working directory is copied to the emptiest other disk. For a failed or missing one, the bookie copies the entries
-    from other bookies. Until the settings are changed, `restore-disk` reverses this.
+    from other bookies. Until the settings are changed, `disks restore` reverses this.
     """
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)

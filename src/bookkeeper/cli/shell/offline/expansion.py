@@ -1,4 +1,4 @@
-"""The `shell expand-storage` command, which adds ledger directories to a stopped bookie."""
+"""The `disks add` command, which adds ledger directories to a stopped bookie."""
 
 from __future__ import annotations
 

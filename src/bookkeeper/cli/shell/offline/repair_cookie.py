@@ -1,4 +1,4 @@
-"""The `shell repair-cookie` command, which rewrites missing, damaged or outdated cookies."""
+"""The `disks repair-cookie` command, which rewrites missing, damaged or outdated cookies."""
 
 from __future__ import annotations
 

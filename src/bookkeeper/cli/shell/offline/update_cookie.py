@@ -39,7 +39,7 @@ ExpandOption = Annotated[
         "--expandstorage",
         "-expandstorage",
         "-e",
-        help="Accept newly configured empty directories. DbLedgerStorage needs `expand-storage` instead.",
+        help="Accept newly configured empty directories. DbLedgerStorage needs `disks add` instead.",
     ),
 ]
 DeleteOption = Annotated[

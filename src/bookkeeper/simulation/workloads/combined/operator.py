@@ -1,4 +1,4 @@
-"""A simulated operator who runs `shell recover` and replaces disks, whatever else is happening."""
+"""A simulated operator who runs `repair recover` and replaces disks, whatever else is happening."""
 
 from __future__ import annotations
 

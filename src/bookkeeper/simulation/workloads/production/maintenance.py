@@ -100,7 +100,7 @@ class Maintenance:
         self._cluster.overrides[name] = {**self._cluster.overrides.get(name, {}), **settings}
 
     async def drop_from_settings(self, name: str) -> None:
-        """Put the lines that `remove-disk` prints into a bookie's configuration."""
+        """Put the lines that `disks remove` prints into a bookie's configuration."""
         config, bookie_id = self._cluster.config(name), self._cluster.bookie_id(name)
         stored = await self._sim.on(OPERATOR, substitutes.stored_cookie(self._driver, bookie_id))
         assert stored is not None
@@ -152,7 +152,7 @@ class Maintenance:
         await self._sim.on(OPERATOR, rename())
 
     async def _move(self, name: str, root: str, *, partly: bool) -> None:
-        """Copy a ledger directory to a new disk, perhaps without some entry logs, and run `repair-cookie`."""
+        """Copy a ledger directory to a new disk, perhaps without some entry logs, and run `disks repair-cookie`."""
         cluster, disk = self._cluster, self._cluster.machine(name).disk
         target = f"/ledgers{len(disk.volumes)}"
         disk.volumes[target] = Volume(max(DISK_BYTES, disk.volumes[root].size), disk.volumes[root].foreign)
