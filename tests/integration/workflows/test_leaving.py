@@ -46,7 +46,7 @@ async def test_w09_a_bookie_is_drained_while_it_serves(operating: Operating) -> 
         said = await op.run("bookkeeper repair recover $BOOKIE --skipOpenLedgers --force", BOOKIE=drained.id)
         assert said.count("Recovered ledger") == len(before)
         assert f"summary: [ {drained.id}=0 ]" in await op.extra(
-            "bookkeeper repair recover $BOOKIE -q", BOOKIE=drained.id
+            "bookkeeper shell recover $BOOKIE -q", BOOKIE=drained.id
         )
         await open_ledger.close()
         await op.is_sound("read-only")

@@ -22,7 +22,7 @@ async def test_w04_a_bookie_dies(operating: Operating) -> None:
         await op.lose(gone)
         await op.extra("bookkeeper shell queryautorecoverystatus")
         await op.forgets(gone.id)
-        assert await op.run("bookkeeper repair list") == "Under replicated ledger count: 0\n"
+        assert await op.run("bookkeeper repair list") == "no ledger is under-replicated\n"
         assert f"bookies down: {gone.id}" in await op.run("bookkeeper doctor", code=1)
         await op.is_sound("lost-bookies")
         await op.cluster.restart(gone)
