@@ -9,7 +9,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import Partitioner
-from bookkeeper.spark.writing.record_fields import rows_of
+from bookkeeper.spark.writing.record_fields import count_unmarked_deletions, rows_of
 from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import UNCOUNTED, Batch
 
@@ -31,7 +31,8 @@ async def write(namespace, *partitions, query=None, overwrite=False, properties=
         await task.begin()
         try:
             await task.add(await topics.split(rows_of(rows, layout, options.stream)))
-            messages.append(replace(await task.finish(number), origin=origin, topics=topics.partitions))
+            result = replace(await task.finish(number), unmarked_deletions=count_unmarked_deletions(rows, layout))
+            messages.append(replace(result, origin=origin, topics=topics.partitions))
         finally:
             await task.abort()
     writers._log_results(options, layout, messages)

@@ -110,7 +110,7 @@ SECTIONS = (
                     "and `kafka` Kafka's columns. `typed` requires a schema"),
         "includeHeaders": (BOOLEAN, "false", "Add `headers` to Kafka's columns"),
         "malformedRows": (_one_of("fail", "null"), "fail", "The result for a record of a typed stream that another "
-                          "client wrote without the schema. Tombstones are always null"),
+                          "client wrote without the schema. [Tombstones](spark.md#deletions) are always null"),
         "txidAsTimestamp": (BOOLEAN, "true", "Set `false` if transaction ids are not times"),
         "readFrom": (_one_of("auto", "ledger", "archive"), "auto", "For offloaded segments: `auto` prefers the ledger, "
                      "`archive` prefers the file, `ledger` ignores files"),
@@ -182,6 +182,8 @@ SECTIONS = (
         "timestampColumn": (TEXT, None, "Also store this timestamp, date or epoch-millisecond column as the record's "
                             "time. A date or `timestamp_ntz` is in the session's zone"),
         "txidColumn": (TEXT, None, "Also use this column as the transaction id"),
+        "deletedColumn": (TEXT, None, "Where this boolean column is true, write a [tombstone](spark.md#deletions) for "
+                          "the key instead of the row. Not stored"),
         "omitColumns": (LIST, "", "Columns to leave out of the row, such as a computed key"),
         "streamColumn": (TEXT, None, "Names each row's stream; null means `stream`. Not stored"),
         "rawColumn": (TEXT, None, "Where this column is not null, store its bytes instead of the row. With "

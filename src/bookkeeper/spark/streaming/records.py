@@ -11,6 +11,7 @@ import pyarrow as pa
 from pyspark.sql.types import (
     ArrayType,
     BinaryType,
+    BooleanType,
     DataType,
     IntegerType,
     LongType,
@@ -55,6 +56,7 @@ TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "partition": (IntegerType(), pa.int32()),
     "offset": (LongType(), pa.int64()),
     "timestampType": (IntegerType(), pa.int32()),
+    "deleted": (BooleanType(), pa.bool_()),
     "headers": (ArrayType(_HEADER), HEADERS),
 }
 

@@ -6,6 +6,7 @@ so the version of every row in the batch is known.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -36,7 +37,11 @@ from .stream_options import (
 )
 from .subscription import topic_partition
 
-METADATA = {f"_{name}": name for name in (*NATIVE_COLUMNS, "topic", "partition", "offset")}
+log = logging.getLogger(__name__)
+
+DELETED = "_deleted"
+"""The column that is true for a tombstone."""
+METADATA = {f"_{name}": name for name in (*NATIVE_COLUMNS, "topic", "partition", "offset", "deleted")}
 """The record columns, such as `txid`, by their name in a typed read. A stream's own column of that name wins."""
 GATHERED_BYTES, GATHERED_ROWS = 256 << 10, 8192
 """The rows that a filter leaves are decoded together, because each step of decoding has a fixed cost."""
@@ -141,7 +146,8 @@ def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas,
         typed.check_width(name, typed.check(name, found))
     loaded = wanted if row is None else merge(wanted, row, convert=True)
     typed = replace(typed, loaded=loaded, selected="*" not in _listed(given))
-    return replace(options, typed=typed, columns=tuple(dict.fromkeys((*_NEEDED, *metadata.values()))))
+    of_records = (native for name, native in metadata.items() if name != DELETED)  # derived from the payload
+    return replace(options, typed=typed, columns=tuple(dict.fromkeys((*_NEEDED, *of_records))))
 
 
 def _without_comments(kind: object) -> object:
@@ -162,10 +168,22 @@ def typed_batches(
     stored = dict(typed.row.fields)
     if typed.conditions:
         batches = gathered(_matching(batches, typed, schemas, strict, zone), GATHERED_BYTES, GATHERED_ROWS)
+    warn = bool(stored) and DELETED not in typed.names
     for batch, schema in _by_schema(batches, schemas):
+        if warn and batch.column("payload").null_count:
+            warn = False
+            log.warning(
+                "stream %s has tombstones, which are read as rows of nulls. Set columns=*,_deleted to tell them from "
+                "live rows, and write them with deletedColumn=_deleted",
+                batch.column("stream").filter(batch.column("payload").is_null())[0],
+            )
         rows = _decoded(batch, typed.row, schema, strict) if stored else batch
-        columns = [rows.column(name) if name in stored else batch.column(METADATA[name]) for name in typed.names]
+        columns = [rows.column(name) if name in stored else _record_column(batch, name) for name in typed.names]
         yield pa.RecordBatch.from_arrays(columns, names=list(typed.names))
+
+
+def _record_column(batch: pa.RecordBatch, name: str) -> pa.Array:
+    return batch.column("payload").is_null() if name == DELETED else batch.column(METADATA[name])
 
 
 def _matching(

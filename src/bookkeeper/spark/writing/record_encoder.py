@@ -50,15 +50,17 @@ class RecordEncoder:
         """Encode records for a stream. Raises `OptionError` or `SchemaError` if it cannot store them."""
         if not fields.values:
             return ()
+        fits_any_schema = fields.row is None and fields.only_tombstones
+        if stream not in self.types and not fits_any_schema:
+            self.types[stream] = await check_schema(self._namespace, stream, fields.row)
         codec = self._codecs.get(stream)
         if codec is None:
-            self.types[stream] = await check_schema(self._namespace, stream, fields.row)
             codec = self._codecs[stream] = await self._codec(stream, fields)
             if codec is Codec.KV1 and (await self._namespace.context.settings(stream).own_policy()).compaction:
                 self._compacted.add(stream)
         if stream in self._compacted and _lacks_keys(fields):
             raise OptionError(f"stream {stream} is compacted, so every row needs a key that is not null")
-        row = self.types[stream]
+        row = None if fits_any_schema else self.types[stream]
         if (row is None) != (fields.row is None):
             raise OptionError(f"stream {stream} would get both typed rows and values of rawColumn; use two streams")
         if row is not None:

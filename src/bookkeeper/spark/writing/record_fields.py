@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
-from ...streams.internal import DataType, Headers, encode_rows
+from ...streams.internal import DataType, Headers, buffers, encode_rows
 from ..errors import OptionError
+from ..streaming.typed_rows import METADATA
 from ..zones import instants
 from .sink_options import Layout
 
@@ -49,16 +51,24 @@ class Fields:
     txids: Sequence[int] | None = None
     """Transaction ids. None: records get theirs when they are published."""
     row: DataType | None = None
-    """The type of typed rows. Their `values` are a `Column` of structs until `encoded` is called."""
+    """The type of typed rows. Their `values` are a `Column` of structs, null for tombstones, until `encoded`."""
     partitions: Sequence[int | None] | None = None
     """The partitions that the rows name, which count only if they go to a topic."""
 
     def encoded(self, row: DataType) -> Fields:
         """Return a copy with each row serialized to a payload, using the row schema `row`. Raises `SchemaError`."""
         assert isinstance(self.values, Column)
-        return replace(
-            self, values=Column(encode_rows(pa.RecordBatch.from_struct_array(self.values.array), row)), row=row
-        )
+        rows = self.values.array
+        payloads = encode_rows(pa.RecordBatch.from_struct_array(rows.drop_null() if rows.null_count else rows), row)
+        return replace(self, values=Column(buffers.spread(payloads, buffers.validity(rows))), row=row)
+
+    @property
+    def only_tombstones(self) -> bool:
+        """Whether every record has a key and a null value."""
+        keys, values = self.keys, self.values
+        if not (isinstance(keys, Column) and isinstance(values, Column)):
+            return False
+        return bool(values.array.null_count == len(values) and not keys.array.null_count)
 
     @property
     def wants_keys(self) -> bool:
@@ -104,6 +114,8 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
         values = _bytes(batch.column(columns.payload))
     else:
         values = batch.select([name for name, _ in columns.row.fields]).to_struct_array()
+        if columns.deleted is not None:
+            values = _without_deleted(values, batch, columns)
     return Fields(
         columns.payload or "row",
         Column(values),
@@ -114,6 +126,30 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
         columns.row,
         Column(batch.column(columns.partition).cast(pa.int64())) if columns.partition is not None else None,
     )
+
+
+def _without_deleted(rows: pa.StructArray, batch: pa.RecordBatch, columns: Layout) -> pa.StructArray:
+    """Replace the rows that are marked as deleted by null. Raises `OptionError` if one of them has no key."""
+    deleted = batch.column(columns.deleted).fill_null(False)
+    if batch.column(columns.key).filter(deleted).null_count:
+        raise OptionError(
+            f"a row is marked by {columns.deleted}, but its {columns.key} is null. The stored columns of a tombstone "
+            "are null, so read the column _key and use it as keyColumn"
+        )
+    return pa.StructArray.from_arrays(rows.flatten(), fields=list(rows.type), mask=deleted)
+
+
+def count_unmarked_deletions(batch: pa.RecordBatch, columns: Layout) -> int:
+    """Count the keyed, typed rows that look like tombstones, in a write without `deletedColumn`. Such a row is null in
+    all columns but those that come from the record, such as its key."""
+    if columns.row is None or columns.key is None or columns.deleted is not None:
+        return 0
+    of_record = {columns.key, columns.timestamp, columns.txid, *METADATA}
+    data = [name for name, _ in columns.row.fields if name not in of_record]
+    if not data or not all(batch.column(name).null_count for name in data):
+        return 0
+    names = data if columns.payload is None else [*data, columns.payload]
+    return int((~np.logical_or.reduce([batch.column(name).is_valid().to_numpy(False) for name in names])).sum())
 
 
 def _bytes(column: pa.Array) -> pa.Array:

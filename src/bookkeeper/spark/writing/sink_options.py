@@ -24,6 +24,7 @@ ROLES = {
     "timestampColumn": ("timestamp", "timestamp_ntz", "date", "bigint"),
     "txidColumn": INTEGERS,
     "rawColumn": BYTES,
+    "deletedColumn": ("boolean",),
 }
 """Options that name a column of typed rows, and the types that it may have."""
 
@@ -188,6 +189,8 @@ class Layout:
     row: DataType | None = None
     """The stored columns of typed rows."""
     partition: str | None = None
+    deleted: str | None = None
+    """For typed rows: the boolean column that marks tombstones."""
 
 
 def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
@@ -208,14 +211,16 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
             raise OptionError(f"{option}: there is no column {name!r}; the columns are {', '.join(types)}")
         if option in ROLES and types[name].name not in ROLES[option]:
             raise OptionError(f"{option}: the column {name} is {types[name]}; cast it to {' or '.join(ROLES[option])}")
-    stream, key, timestamp, txid, raw = map(roles.get, ROLES)
+    stream, key, timestamp, txid, raw, deleted = map(roles.get, ROLES)
+    if deleted is not None and key is None:
+        raise OptionError("deletedColumn: set keyColumn too, because a tombstone deletes a key")
     if stream is None and options.stream is None:
         raise OptionError("no target stream for typed rows: set the option stream or streamColumn")
-    row = struct_of(each for each in columns.fields if each[0] not in (stream, raw, *options.omitted))
+    row = struct_of(each for each in columns.fields if each[0] not in (stream, raw, deleted, *options.omitted))
     if not row.fields:
         raise OptionError("the rows have no columns to store")
     check_storable(row)
-    return Layout(raw, stream, key, None, timestamp, txid, row)
+    return Layout(raw, stream, key, None, timestamp, txid, row, deleted=deleted)
 
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:

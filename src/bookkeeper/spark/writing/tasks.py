@@ -98,6 +98,8 @@ class TaskResult:
     """The topic of each partition's stream, for all partitions of the topics that got rows."""
     invalid_times: Mapping[str, int] = field(default_factory=dict)
     """The number of rows of each stream with an event time outside the years 1970 to 9999."""
+    unmarked_deletions: int = 0
+    """The number of typed rows that look like tombstones, but were stored as rows of nulls."""
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:

@@ -31,7 +31,7 @@ from .appending import TaskAppender
 from .committing import TOPIC_OVERWRITE, commit, end_runs
 from .fingerprint import read_fingerprint
 from .partitioning import Partitioner, listed_topic
-from .record_fields import rows_of
+from .record_fields import count_unmarked_deletions, rows_of
 from .replay import MicroBatch
 from .sink_options import KAFKA_SINK_COLUMNS, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
@@ -113,11 +113,14 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
         topics = Partitioner(connected.client, only_topics=options.to_topics, create=options.create_streams)
         writer = _task(connected.client, options, batch, topics.partitions)
         connected.run(writer.begin())
+        unmarked = 0
         try:
             for some in rows:
+                unmarked += count_unmarked_deletions(some, columns)
                 connected.run(writer.add(connected.run(topics.split(rows_of(some, columns, options.stream, zone)))))
             written = connected.run(writer.finish(context.partitionId()))
-            return TaskMessage(replace(written, origin=_origin(options, context), topics=topics.partitions))
+            origin = _origin(options, context)
+            return TaskMessage(replace(written, origin=origin, topics=topics.partitions, unmarked_deletions=unmarked))
         except BaseException:
             try:
                 connected.run(writer.abort())
@@ -131,9 +134,16 @@ def _results(messages: Sequence[WriterCommitMessage | None]) -> list[TaskResult 
 
 
 def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """Log a write's outcome on Spark's driver: warnings about invalid event times or unintended Avro encoding, and for
-    at-least-once delivery the number of rows appended."""
+    """Log a write's outcome on Spark's driver: warnings about invalid event times, lost deletions or unintended Avro
+    encoding, and for at-least-once delivery the number of rows appended."""
     _warn_of_avro(options, columns, results)
+    if unmarked := sum(each.unmarked_deletions for each in filter(None, results)):
+        log.warning(
+            "%d rows for %s have only nulls besides their key, and are stored as live rows. If they are deletions, "
+            "set deletedColumn to write tombstones; a typed read marks them in its column _deleted",
+            unmarked,
+            options.stream or f"the streams in {columns.stream}",
+        )
     invalid: Counter[str] = Counter()
     for result in filter(None, results):
         invalid += Counter(result.invalid_times)

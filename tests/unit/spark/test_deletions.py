@@ -1,0 +1,113 @@
+"""Tombstones in typed reads and writes, without a JVM."""
+
+import pyarrow as pa
+import pytest
+
+from bookkeeper.spark.errors import OptionError
+from bookkeeper.spark.streaming.typed_rows import default_schema, read_options, typed_batches
+from bookkeeper.streams.errors import SchemaError
+from bookkeeper.streams.topics import Topics
+from tests.support.sink import records, write
+
+from .test_writing import namespace as namespace
+
+DELIVERIES = ["exactly-once", "at-least-once"]
+CHANGES = {"id": [1, 2, 1, 3], "state": ["open", None, "ignored", "open"], "gone": [False, None, True, False]}
+
+
+async def read(namespace, stream, columns, **options):
+    """Decode a stream's records as a typed read's task does."""
+    given = {"uri": "distributedlog-memory://x/ledgers?namespace=/ns", "stream": stream, "columns": columns, **options}
+    schemas = {stream: await namespace.schema(stream)}
+    typed = read_options(given, default_schema(given, schemas), schemas, streaming=False).typed
+    stored = await records(namespace, stream)
+    values = pa.array([each.value for each in stored], pa.binary())
+    batch = pa.record_batch({"payload": values, "key": [each.key for each in stored], "stream": [stream] * len(stored)})
+    return pa.Table.from_batches(typed_batches([batch, batch[:0]], typed, schemas, strict=True)).combine_chunks()
+
+
+@pytest.mark.parametrize("delivery", DELIVERIES)
+async def test_a_tombstone_survives_a_typed_copy(namespace, delivery, caplog):
+    await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone", delivery=delivery)
+    rows = await read(namespace, "a", "*,_key,_deleted")
+    assert rows.to_pydict() == {
+        "id": [1, 2, None, 3],
+        "state": ["open", None, None, "open"],
+        "_key": [b"1", b"2", b"1", b"3"],
+        "_deleted": [False, False, True, False],
+    }
+    marked = {"keyColumn": "_key", "omitColumns": "_key", "deletedColumn": "_deleted"}
+    await write(namespace, rows.to_batches()[0], stream="b", delivery=delivery, **marked)
+    source, copy = [[(each.key, each.value) for each in await records(namespace, name)] for name in "ab"]
+    assert copy == source
+    assert copy[2] == (b"1", None)
+    assert not caplog.records
+
+
+async def test_a_tombstone_goes_to_the_partition_of_its_key(namespace):
+    topic = await Topics(namespace).create("t", 3, {"cleanup.policy": "compact"})
+    rows = {"id": list(range(9)), "tags": [["x"]] * 9}
+    for gone in (False, True, True):  # the last write is a replay
+        options = {"topic": "t", "keyColumn": "id", "deletedColumn": "gone", "sinkId": "s", "epoch": int(gone)}
+        await write(namespace, rows | {"gone": [gone] * 9}, **options)
+    found = [{}, {}, {}]
+    for values, stream in zip(found, topic.streams, strict=True):
+        for each in await records(namespace, stream):
+            values.setdefault(each.key, []).append(each.row)
+    merged = [item for values in found for item in values.items()]
+    assert sorted(merged) == [(b"%d" % n, [{"id": n, "tags": ["x"]}, None]) for n in range(9)]
+
+
+@pytest.mark.parametrize("delivery", DELIVERIES)
+async def test_a_typed_topic_takes_keys_with_null_values(namespace, delivery):
+    await write(namespace, {"id": [1], "state": ["open"]}, topic="t", keyColumn="id")
+    await write(namespace, {"key": ["1"], "value": pa.nulls(1, pa.string())}, topic="t", delivery=delivery)
+    with pytest.raises(SchemaError, match="has typed rows"):
+        await write(namespace, {"key": ["1", "2"], "value": [None, "x"]}, topic="t", delivery=delivery)
+    assert (await read(namespace, "t/0", "_deleted")).to_pydict() == {"_deleted": [False, True]}
+
+
+async def test_a_read_without_the_marker_warns_and_keeps_its_result(namespace, caplog):
+    await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
+    assert (await read(namespace, "a", "*", where="id > 1")).num_rows == 2
+    assert not caplog.records
+    assert (await read(namespace, "a", "*"))["id"].to_pylist() == [1, 2, None, 3]
+    (warning,) = caplog.messages
+    assert "stream a has tombstones" in warning
+    assert "_deleted" in warning
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [
+        ({"id": [1, None], "state": ["open", None], "_key": ["1", "2"]}, {"keyColumn": "_key", "omitColumns": "_key"}),
+        ({"id": [1, None], "_key": ["1", "2"], "_deleted": [False, True]}, {"keyColumn": "_key"}),
+        ({"id": [1, 2], "state": ["open", None], "note": [None, None]}, {"keyColumn": "id"}),
+    ],
+)
+async def test_a_write_without_the_marker_warns_and_keeps_its_result(namespace, rows, options, caplog):
+    await write(namespace, rows, **options)
+    assert all(each.value for each in await records(namespace))
+    (warning,) = caplog.messages
+    assert warning.startswith("1 rows")
+    assert "deletedColumn" in warning
+
+
+@pytest.mark.parametrize("rows", [{"id": [1]}, {"id": [1, 2], "a": [1, None], "b": [None, 1]}])
+async def test_ordinary_nulls_cause_no_warning(namespace, rows, caplog):
+    await write(namespace, rows, keyColumn="id")
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("rows", "options", "message"),
+    [
+        (CHANGES, {}, "set keyColumn too"),
+        ({"id": [1], "gone": [1]}, {"keyColumn": "id"}, "cast it to boolean"),
+        ({"id": [1, None], "gone": [False, True]}, {"keyColumn": "id"}, "read the column _key"),
+    ],
+)
+async def test_a_deletion_needs_a_key_and_a_boolean(namespace, rows, options, message):
+    with pytest.raises(OptionError, match=message):
+        await write(namespace, rows, deletedColumn="gone", **options)
+    assert not await namespace.exists("a")
