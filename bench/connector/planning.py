@@ -29,7 +29,7 @@ from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.records.ledgers import Ledgers, ledger_key
-from bookkeeper.metadata.records.store import Topic, Transaction
+from bookkeeper.metadata.records.store import Table, Transaction
 from bookkeeper.metadata.tree import Create
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.options import ReadOptions
@@ -93,7 +93,7 @@ async def fill(uri: str, ledgers: int, segments: int) -> None:
 
 def _put(numbers: range, tx: Transaction) -> None:
     for number in numbers:
-        tx.put(Topic.LEDGERS, ledger_key(number), serialize(ledger(number)))
+        tx.put(Table.LEDGERS, ledger_key(number), serialize(ledger(number)))
 
 
 def plan_stream(uri: str) -> dict[str, Any]:

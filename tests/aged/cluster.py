@@ -21,7 +21,7 @@ from bookkeeper.client.client import connect
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, Mode
 from bookkeeper.metadata.memory import MemoryStore, _MemoryTransaction
-from bookkeeper.metadata.records.store import PERMANENT, Topic
+from bookkeeper.metadata.records.store import PERMANENT, Table
 from bookkeeper.protocol.messages import GetBookieInfoResponse
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient
@@ -70,7 +70,7 @@ class _CountingTransaction:
         return getattr(self._transaction, name)
 
     def _count(self, topic, data):
-        if topic is not Topic.CLUSTER:  # every transaction checks the instance id
+        if topic is not Table.CLUSTER:  # every transaction checks the instance id
             self._cost["requests"] += 1
             self._cost["bytes"] += len(data)
 

@@ -12,7 +12,7 @@ from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.records.ledgers import ID_COUNTER, ledger_key, next_id_of
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.metadata.tree import Write
 from bookkeeper.protocol.digest import digest_for
 from bookkeeper.streams.compaction.writing import SurvivorWriter
@@ -145,7 +145,7 @@ async def _attach(cluster, name, ledgers, status):
 
 def _take_ids(tx, count=1):
     first = next_id_of(tx)
-    tx.put(Topic.CLUSTER, ID_COUNTER, b"%d" % (first + count))
+    tx.put(Table.CLUSTER, ID_COUNTER, b"%d" % (first + count))
     return first
 
 
@@ -159,7 +159,7 @@ def store_ledger(cluster, entries, time_ms, mark=b""):
             packaged.append(digest_for(DIGEST, b"").package(ledger_id, entry_id, entry_id - 1, length, entry))
         shape = (3, 3, 2, {0: BOOKIES}, LedgerState.CLOSED, len(packaged) - 1, length, DIGEST)
         metadata = LedgerMetadata(ledger_id, *shape, ctime=time_ms, custom_metadata={MARK: mark + b"0123456789abcdef"})
-        tx.put(Topic.LEDGERS, ledger_key(ledger_id), serialize(metadata))
+        tx.put(Table.LEDGERS, ledger_key(ledger_id), serialize(metadata))
         cluster.entries[ledger_id] = packaged
         return ledger_id
 

@@ -88,16 +88,16 @@ async def test_a_delete_needs_the_version_it_expects(store: StoreUnderTest) -> N
 
 async def test_a_stamp_never_comes_back(store: StoreUnderTest) -> None:
     tree, path = await tree_of(store), at(store, "a")
-    stamps = []
+    write_ids = []
     for data in (b"1", b"2"):
         await tree.create(path, data)
         for _ in range(2):
             node = await tree.get(path)
             assert node is not None
-            stamps.append(node.stamp)
+            write_ids.append(node.write_id)
             await tree.write(path, data)
         await tree.delete(path)
-    assert len(set(stamps)) == len(stamps)
+    assert len(set(write_ids)) == len(write_ids)
 
 
 async def test_a_record_needs_a_parent_and_keeps_it(store: StoreUnderTest) -> None:
@@ -179,7 +179,7 @@ async def test_another_life_of_a_parent_is_seen_in_its_listing(store: StoreUnder
         assert await tree.children(at(store, "d")) == listing
         await tree.commit([Delete(at(store, "d/a")), Delete(at(store, "d"))])
     assert [(listing.names, listing.changes) for listing in seen] == [(("a",), 1)] * 2
-    assert seen[0].life != seen[1].life
+    assert seen[0].parent_id != seen[1].parent_id
 
 
 async def test_many_children_are_listed_and_read(store: StoreUnderTest) -> None:
@@ -252,7 +252,7 @@ async def test_a_transaction_larger_than_the_store_takes_is_refused(store: Store
         return
     with pytest.raises(RecordTooLarge):
         await tree.commit(changes)
-    holds = max(n for n in range(0, len(changes), 500) if limits.hold(changes[:n]))
+    holds = max(n for n in range(0, len(changes), 500) if limits.fits(changes[:n]))
     assert holds >= 1_500
     assert len(await tree.commit(changes[:holds])) == holds
 
@@ -343,11 +343,11 @@ async def test_a_watch_of_children_follows_their_names(store: StoreUnderTest) ->
         seen = await anext(watch)
         assert seen is not None
         assert seen.names == ()
-        member = await q.enter(path, plain)
+        member = await q.create_ephemeral(path, plain)
         seen = await anext(watch)
         assert seen is not None
         assert seen.names == ("member_0000000000",)
-        await member.leave()
+        await member.release()
         seen = await anext(watch)
         assert seen is not None
         assert seen.names == ()
@@ -356,7 +356,7 @@ async def test_a_watch_of_children_follows_their_names(store: StoreUnderTest) ->
 async def test_a_watch_of_children_sees_those_that_end_with_a_session(store: StoreUnderTest) -> None:
     driver, q = await store.open(), await tree_of(store)
     await q.create(at(store, "d"))
-    await driver.tree.enter(at(store, "d"), plain)
+    await driver.tree.create_ephemeral(at(store, "d"), plain)
     async with aclosing(q.watch_children(at(store, "d"))) as watch, asyncio.timeout(60):
         seen = await anext(watch)
         assert seen is not None
@@ -395,9 +395,11 @@ async def test_watches_end_with_the_driver(store: StoreUnderTest) -> None:
 async def test_members_are_numbered_in_the_order_of_their_coming(store: StoreUnderTest) -> None:
     p, q = await tree_of(store), await tree_of(store)
     await p.create(at(store, "d"))
-    entered = [await tree.enter(at(store, "d"), lambda session: f"m_s{session}_", b"who") for tree in (p, q, p)]
-    await entered[0].leave()
-    entered.append(await q.enter(at(store, "d"), lambda session: f"m_s{session}_", b"who"))
+    entered = [
+        await tree.create_ephemeral(at(store, "d"), lambda session: f"m_s{session}_", b"who") for tree in (p, q, p)
+    ]
+    await entered[0].release()
+    entered.append(await q.create_ephemeral(at(store, "d"), lambda session: f"m_s{session}_", b"who"))
     assert [member.path.rpartition("_")[2] for member in entered] == [f"{n:010d}" for n in range(4)]
     for member in entered[1:]:
         node = await p.get(member.path, fresh=True)
@@ -411,27 +413,27 @@ async def test_members_are_numbered_in_the_order_of_their_coming(store: StoreUnd
 async def test_a_member_needs_its_directory(store: StoreUnderTest) -> None:
     tree = await tree_of(store)
     with pytest.raises(NoSuchRecord):
-        await tree.enter(at(store, "absent"), plain)
+        await tree.create_ephemeral(at(store, "absent"), plain)
 
 
 async def test_members_end_with_their_session(store: StoreUnderTest) -> None:
     p, q = await store.open(session_timeout_ms=2000), await tree_of(store)
     await q.create(at(store, "d"))
-    member = await p.tree.enter(at(store, "d"), plain)
+    member = await p.tree.create_ephemeral(at(store, "d"), plain)
     await store.expire(p)
     async with asyncio.timeout(60):
         await member.lost.wait()
     await until(lambda: _empty(q, at(store, "d")))
-    await member.leave()
-    again = await p.tree.enter(at(store, "d"), plain)
+    await member.release()
+    again = await p.tree.create_ephemeral(at(store, "d"), plain)
     assert again.session != member.session
 
 
 async def test_a_member_whose_answer_was_lost_leaves_no_double(store: StoreUnderTest) -> None:
     driver = await store.open()
     await driver.tree.make(at(store, "d"))
-    store.lose_answer(driver, "tree.enter")
-    member = await driver.tree.enter(at(store, "d"), plain)
+    store.lose_answer(driver, "tree.create_ephemeral")
+    member = await driver.tree.create_ephemeral(at(store, "d"), plain)
 
     async def alone() -> bool:
         listing = await driver.tree.children(at(store, "d"))
@@ -444,26 +446,26 @@ async def test_a_member_whose_answer_was_lost_leaves_no_double(store: StoreUnder
 async def test_a_member_that_nobody_waits_for_leaves_nothing_behind(store: StoreUnderTest, turns: int) -> None:
     driver = await store.open()
     await driver.tree.make(at(store, "d"))
-    entering = asyncio.create_task(driver.tree.enter(at(store, "d"), plain))
+    entering = asyncio.create_task(driver.tree.create_ephemeral(at(store, "d"), plain))
     for _ in range(turns):
         await asyncio.sleep(0)
     entering.cancel()
     (outcome,) = await asyncio.gather(entering, return_exceptions=True)
     if not isinstance(outcome, BaseException):
-        await outcome.leave()
+        await outcome.release()
     await until(lambda: _empty(driver.tree, at(store, "d")))
 
 
 async def test_a_closed_driver_takes_nothing_more(store: StoreUnderTest) -> None:
     driver = await store.open()
     await driver.tree.make(at(store, "d"))
-    member = await driver.tree.enter(at(store, "d"), plain)
+    member = await driver.tree.create_ephemeral(at(store, "d"), plain)
     await driver.close()
     assert member.lost.is_set()
     with pytest.raises(ServiceUnavailable):
         await driver.tree.get(at(store, "d"))
     with pytest.raises((ServiceUnavailable, SessionLost)):
-        await driver.tree.enter(at(store, "d"), plain)
+        await driver.tree.create_ephemeral(at(store, "d"), plain)
 
 
 async def _empty(tree: RecordTree, path: str) -> bool:

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.metadata.memory import MemoryStore
-from bookkeeper.metadata.records.store import PERMANENT, Topic
+from bookkeeper.metadata.records.store import PERMANENT, Table
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.bookie import METADATA_URI, bookie_config, entry
@@ -90,7 +90,7 @@ class Machine(RealRuntime):
 
     def metadata(self):
         """The records that outlive the bookie's session."""
-        records = ((topic, record) for topic in Topic for record in self._store.records(topic).values())
+        records = ((topic, record) for topic in Table for record in self._store.records(topic).values())
         return [(topic, record.key, record.data) for topic, record in records if record.session == PERMANENT]
 
     async def start(self, **settings):

@@ -332,8 +332,8 @@ async def source(tmp_path, runtime):
         await tree.create("/ns", encode_binding(Binding.to("memory://source")))
         await tree.create("/other", encode_binding(Binding.to("memory://other")))
         await tree.commit([Create(*record) for record in STREAM.records().items()])
-        await tree.enter(STREAM.lock, str)
-        await tree.make(STREAM.offload((await tree.get(STREAM.root)).stamp) + "/1")
+        await tree.create_ephemeral(STREAM.lock, str)
+        await tree.make(STREAM.offload((await tree.get(STREAM.root)).write_id) + "/1")
         async with connect_admin("memory://source", runtime=runtime, metadata_only=True) as admin:
             backup = await admin.backup(tmp_path / "backup")
         assert (backup.namespaces, backup.skipped_namespaces) == (("/ns",), ("/other",))
@@ -375,7 +375,7 @@ async def test_a_restore_interrupted_at_any_request_is_invisible_and_can_be_comp
             assert not await driver.underreplication.is_enabled()
             assert decode_binding((await tree.get("/ns")).data).service_uri == uri
             assert (await tree.children(STREAM.lock)).names == ()
-            assert (await tree.children(STREAM.offload((await tree.get(STREAM.root)).stamp))).names == ("1",)
+            assert (await tree.children(STREAM.offload((await tree.get(STREAM.root)).write_id))).names == ("1",)
     assert requests > 20
 
 

@@ -197,10 +197,10 @@ def journal_waiters_wake_each_other_forever(monkeypatch: pytest.MonkeyPatch) -> 
 def woken_waiters_break_the_chain(monkeypatch: pytest.MonkeyPatch) -> None:
     """A permit that a woken waiter does not take goes to the next."""
 
-    def turn_over(self: OneByOne[Any]) -> None:
-        self._has_turn = False
+    def end_iteration(self: OneByOne[Any]) -> None:
+        self._running = False
 
-    monkeypatch.setattr(OneByOne, "_turn_over", turn_over)
+    monkeypatch.setattr(OneByOne, "_end_iteration", end_iteration)
 
 
 # --- disks ---

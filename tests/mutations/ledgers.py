@@ -479,10 +479,10 @@ def replay_skips_the_first_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """BI-8: replay begins at the mark."""
     original = bookie_journal.replay
 
-    async def replay(files: Any, lane: Any, directory: str, mark: LogMark, *rest: Any, **keywords: Any) -> None:
+    async def replay(files: Any, executor: Any, directory: str, mark: LogMark, *rest: Any, **keywords: Any) -> None:
         if mark.journal_id:
             mark = LogMark(mark.journal_id, mark.offset + 512)
-        await original(files, lane, directory, mark, *rest, **keywords)
+        await original(files, executor, directory, mark, *rest, **keywords)
 
     monkeypatch.setattr(bookie_journal, "replay", replay)
 

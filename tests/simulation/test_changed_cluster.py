@@ -9,7 +9,7 @@ from bookkeeper.client.placement import bookie_watcher
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.metadata.records.store import PERMANENT, Topic
+from bookkeeper.metadata.records.store import PERMANENT, Table
 from bookkeeper.types import BookieId
 
 from .healing import QUICK, closed_ledgers, healers, names_in
@@ -101,14 +101,14 @@ def test_a_departed_bookie_does_not_cut_the_recovery_delay_short(when):
             await healers(s, "h", lostBookieRecoveryDelay=60)
         await asyncio.sleep(50)
         assert any("b1" in names_in(s, each) for each in ledgers)
-        assert not s.cluster.store.records(Topic.MARKS)
+        assert not s.cluster.store.records(Table.MARKS)
         await s.until(lambda: not any("b1" in names_in(s, each) for each in ledgers))
 
     play(scenario, bookies=5)
 
 
 def snapshot_with_sessions(s):
-    return {topic: list(s.cluster.store.records(topic).values()) for topic in Topic}
+    return {topic: list(s.cluster.store.records(topic).values()) for topic in Table}
 
 
 def restore_with_sessions(s, snapshot):
@@ -140,8 +140,8 @@ def test_a_restored_store_gets_the_present_mode_of_a_bookie():
         await s.on("b1", set_mode(state.to_writable))
         await asyncio.sleep(3)
         restore_with_sessions(s, snapshot)
-        assert "b1:3181" in records(Topic.READ_ONLY)
-        await s.until(lambda: "b1:3181" in records(Topic.AVAILABLE) and "b1:3181" not in records(Topic.READ_ONLY))
+        assert "b1:3181" in records(Table.READ_ONLY)
+        await s.until(lambda: "b1:3181" in records(Table.AVAILABLE) and "b1:3181" not in records(Table.READ_ONLY))
 
     play(scenario)
 
@@ -161,10 +161,10 @@ def test_locks_that_return_with_a_restored_store_do_not_stop_repair():
 
         s.begin("h", autorecovery())
         await s.cluster.stop_bookie("b1")
-        await s.until(lambda: len(s.cluster.store.records(Topic.LOCKS)) == 3)  # they wait for a spare
+        await s.until(lambda: len(s.cluster.store.records(Table.LOCKS)) == 3)  # they wait for a spare
         snapshot = snapshot_with_sessions(s)
         await s.start("b4")
-        await s.until(lambda: not s.cluster.store.records(Topic.MARKS))
+        await s.until(lambda: not s.cluster.store.records(Table.MARKS))
         await asyncio.sleep(30)
         assert len(sessions) == 1
         restore_with_sessions(s, snapshot)

@@ -24,7 +24,7 @@ from bookkeeper.errors import (
     NotEnoughBookiesError,
 )
 from bookkeeper.metadata.api import Mode
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.world.network import SimulatedTransport
 from bookkeeper.types import LedgerState
@@ -561,9 +561,9 @@ def test_c87_the_list_of_bookies_outlives_a_session_and_a_lost_store_is_reported
 
 def _registered(s: Scenario, name: str) -> Mode | None:
     bookie = s.cluster.bookie_id(name)
-    if bookie in s.cluster.store.records(Topic.READ_ONLY):
+    if bookie in s.cluster.store.records(Table.READ_ONLY):
         return Mode.READ_ONLY
-    return Mode.WRITABLE if bookie in s.cluster.store.records(Topic.AVAILABLE) else None
+    return Mode.WRITABLE if bookie in s.cluster.store.records(Table.AVAILABLE) else None
 
 
 # --- slow links ---------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.bookie.node import generations
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.errors import InvalidCookieError
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .scenario import play, refused
@@ -39,8 +39,8 @@ def remove_labels(s, name):
             del table[path]
 
     def remove_record(tx):
-        for key in [key for key in tx.keys(Topic.TREE) if f"generation-{name}" in key]:
-            tx.delete(Topic.TREE, key)
+        for key in [key for key in tx.keys(Table.TREE) if f"generation-{name}" in key]:
+            tx.delete(Table.TREE, key)
 
     s.cluster.store.transact(remove_record)
 
@@ -228,8 +228,8 @@ def test_an_idle_bookie_writes_nothing_to_the_store():
     async def scenario(s):
         await written(s)
         await asyncio.sleep(30)
-        before = s.cluster.store.records(Topic.TREE).copy()
+        before = s.cluster.store.records(Table.TREE).copy()
         await asyncio.sleep(60)
-        assert s.cluster.store.records(Topic.TREE) == before
+        assert s.cluster.store.records(Table.TREE) == before
 
     play(scenario, bookies=2)

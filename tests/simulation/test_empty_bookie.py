@@ -8,7 +8,7 @@ import pytest
 from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.client.wire.identity import Target
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .scenario import play, refused
@@ -256,8 +256,8 @@ def test_an_unreadable_record_does_not_prevent_a_start():
         writer = await s.create(await s.connect("w"), 1, 1, 1)
         store = s.cluster.store
         store.on_change = None
-        (key,) = store.records(Topic.LEDGERS)
-        store.transact(lambda tx: tx.put(Topic.LEDGERS, key, b"damaged"))
+        (key,) = store.records(Table.LEDGERS)
+        store.transact(lambda tx: tx.put(Table.LEDGERS, key, b"damaged"))
         formatted(s, "b1")
         await restart(s, "b1")
         assert in_limbo(s, "b1") == [writer.id]

@@ -12,7 +12,7 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import AddEntryQuorumTimeoutError, BookKeeperError, NotEnoughBookiesError, SecurityError
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .healing import close
@@ -198,9 +198,9 @@ def test_a_client_that_all_bookies_refuse_leaves_no_repair_mark():
             s.cut("w", name)
         with pytest.raises(NotEnoughBookiesError):
             await s.append(writer)
-        assert s.cluster.store.records(Topic.MARKS)
+        assert s.cluster.store.records(Table.MARKS)
         await close(s, writer)
-        assert not s.cluster.store.records(Topic.MARKS)
+        assert not s.cluster.store.records(Table.MARKS)
 
     play(scenario)
 

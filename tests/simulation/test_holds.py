@@ -8,7 +8,7 @@ from bookkeeper.bookie.storage.gc import store_guard
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.bookie_records import cluster_directory
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 
 from .healing import closed_ledgers
@@ -132,7 +132,7 @@ def test_entries_past_the_end_of_a_ledger_that_was_closed_too_early_stay_at_risk
         await s.cluster.stop_bookie("b1")
         await s.on("o", driver.ledgers.write(writer.id, outdated.close(0, 0), ANY))
         await s.start("b1")
-        s.cluster.store.transact(lambda tx: tx.clear(Topic.MARKS))
+        s.cluster.store.transact(lambda tx: tx.clear(Table.MARKS))
         await asyncio.sleep(25)
         assert (await s.on("o", records.status())).risks()
 

@@ -15,7 +15,7 @@ from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.lost_entries import lost_entries
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.checkers.history import payload
 
 from .healing import close, closed_ledgers, healers, names_in
@@ -107,9 +107,9 @@ def test_a_ledger_with_holes_waits_for_its_bookies_and_is_repaired_ever_after():
         assert await s.on("o", ledgers.accept(writer.id)) is None
         s.ledger(writer).given_up = frozenset((0, 3, 6))
         await healers(s, "h")
-        await s.until(lambda: names_in(s, writer).isdisjoint(lost) and not s.cluster.store.records(Topic.MARKS))
+        await s.until(lambda: names_in(s, writer).isdisjoint(lost) and not s.cluster.store.records(Table.MARKS))
         await s.cluster.stop_bookie(survivor)
-        await s.until(lambda: survivor not in names_in(s, writer) and not s.cluster.store.records(Topic.MARKS))
+        await s.until(lambda: survivor not in names_in(s, writer) and not s.cluster.store.records(Table.MARKS))
         s.cluster.format_bookie(emptied := min(names_in(s, writer)))
         assert await s.cluster.start_bookie(emptied)
         await s.until(lambda: not s.cluster.in_limbo(emptied))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.autorecovery.standing import Standing
+from bookkeeper.autorecovery.bookie_cache import BookieCache
 from bookkeeper.bookie.repair import unnoticed
 from bookkeeper.bookie.storage import reader
 
@@ -35,7 +35,7 @@ def test_a_gap_is_filled_although_the_mark_has_the_bookies_former_id(repairer, c
             await asyncio.sleep(65)
         else:
             if "Java" in repairer:
-                monkeypatch.setattr(Standing, "is_java", always)
+                monkeypatch.setattr(BookieCache, "is_java", always)
             await healers(s, "h", **DEFAULTS)
             await op.until_unmarked()
         assert not (await op.do(op.bk.list_entries_of(writer.id, bookie))).missing(range(20))

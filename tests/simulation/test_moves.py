@@ -5,16 +5,16 @@ from functools import partial
 
 import pytest
 
+from bookkeeper.autorecovery.bookie_cache import BookieCache
 from bookkeeper.autorecovery.daemon import repair_with
 from bookkeeper.autorecovery.manual import Recovery
 from bookkeeper.autorecovery.mover import Mover
 from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
-from bookkeeper.autorecovery.standing import Standing
 from bookkeeper.bookie.storage.engines import ENGINES
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.metadata.records.underreplication import Lock
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.simulation.checkers.history import Violation
@@ -56,7 +56,7 @@ async def repair(s, ledger, source):
 
 
 def marked(s):
-    return bool(s.cluster.store.records(Topic.MARKS))
+    return bool(s.cluster.store.records(Table.MARKS))
 
 
 async def prepared(s):
@@ -132,7 +132,7 @@ def test_a_mover_that_has_not_noticed_the_loss_of_its_lock_changes_nothing():
         ledger, source, target = await prepared(s)
 
         async def lose_lock():
-            s.cluster.store.transact(lambda tx: tx.clear(Topic.LOCKS))
+            s.cluster.store.transact(lambda tx: tx.clear(Table.LOCKS))
             await asyncio.sleep(5)
             assert not await s.on(target, storage(s, target).has_entries(ledger.id))
 
@@ -176,7 +176,7 @@ def test_a_collector_that_has_lost_its_lock_keeps_a_new_copy(seconds):
         with before(LedgerCollector, "_may_delete", stall):
             await recover(s, ledger, source)
             await decided.wait()
-        s.cluster.store.transact(lambda tx: tx.clear(Topic.LOCKS))
+        s.cluster.store.transact(lambda tx: tx.clear(Table.LOCKS))
         assert not (await recover(s, ledger, target)).error
         await asyncio.sleep(seconds)
         resumed.set()
@@ -196,7 +196,7 @@ def test_a_java_target_may_discard_the_copy_at_its_next_checkpoint(move, monkeyp
         await moving
         await assert_complete(s, ledger)
 
-    monkeypatch.setattr(Standing, "is_java", lambda *_: asyncio.sleep(0, True))
+    monkeypatch.setattr(BookieCache, "is_java", lambda *_: asyncio.sleep(0, True))
     run(scenario, 3)
 
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from bookkeeper.bookie.repair.status import refilling_bookies
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
+from bookkeeper.metadata.bookie_records import BookieRecords
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import AddRequest, Flags
@@ -113,9 +113,9 @@ def test_a_refill_is_visible_from_registration_until_it_is_complete():
         s.cut("b1", "b2")
         s.cluster.format_bookie("b1")
         assert await s.cluster.start_bookie("b1")
-        assert await s.on("w", refilling_bookies(s.cluster.driver("w"))) == [s.cluster.bookie_id("b1")]
+        assert await s.on("w", BookieRecords(s.cluster.driver("w")).refilling()) == [s.cluster.bookie_id("b1")]
         s.cut("b1", "b2", False)
-        while await s.on("w", refilling_bookies(s.cluster.driver("w"))):
+        while await s.on("w", BookieRecords(s.cluster.driver("w")).refilling()):
             await asyncio.sleep(0.1)
         assert not storage(s, "b1").is_limbo(0)
         await s.check("b1")

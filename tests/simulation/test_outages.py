@@ -8,11 +8,11 @@ import pytest
 from bookkeeper.autorecovery.rebalancing.inventory import read_bookies
 from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.node.exit_code import ExitCode
-from bookkeeper.bookie.repair.status import refilling_bookies
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
+from bookkeeper.metadata.bookie_records import BookieRecords
 from bookkeeper.metadata.records.ledgers import ledger_key
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.workloads.ledgers.programs import eventually
 
 from .scenario import BOOKIES, play
@@ -177,16 +177,16 @@ def test_a_ledger_in_trouble_does_not_hold_up_a_new_bookie(trouble):
         with pytest.raises(BookKeeperError):
             await s.recover(bk, writer.id)
         store, key = s.cluster.store, ledger_key(writer.id)
-        record, store.on_change = store.records(Topic.LEDGERS)[key].data, None
+        record, store.on_change = store.records(Table.LEDGERS)[key].data, None
         if trouble == "unreadable record":
-            store.transact(lambda tx: tx.put(Topic.LEDGERS, key, b"damaged"))
+            store.transact(lambda tx: tx.put(Table.LEDGERS, key, b"damaged"))
         s.cluster.format_bookie("b2")
         await s.start("b2")
         await asyncio.sleep(20)
         new = s.cluster.bookies["b2"]
         assert (new.storage.is_fenced(writer.id), new.storage.is_limbo(writer.id)) == (True, True)
-        assert (new.health().unrestored, await s.on("w", refilling_bookies(s.cluster.driver("w")))) == ([], [])
-        store.transact(lambda tx: tx.put(Topic.LEDGERS, key, record))
+        assert (new.health().unrestored, await s.on("w", BookieRecords(s.cluster.driver("w")).refilling())) == ([], [])
+        store.transact(lambda tx: tx.put(Table.LEDGERS, key, record))
         await s.start("b1")
         await s.until(lambda: not s.cluster.in_limbo("b2"))
 

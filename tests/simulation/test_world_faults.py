@@ -135,14 +135,14 @@ def test_a_slow_index_call_blocks_only_its_worker_thread() -> None:
         order: list[tuple[str, float]] = []
 
         async def work() -> None:
-            lane = runtime.workers("lane")
-            first, second = lane.submit(store.get, b"key"), lane.submit(int)
+            executor = runtime.workers("lane")
+            first, second = executor.submit(store.get, b"key"), executor.submit(int)
             first.add_done_callback(lambda _: order.append(("first", runtime.now())))
             second.add_done_callback(lambda _: order.append(("second", runtime.now())))
             await asyncio.sleep(1.0)
             order.append(("meanwhile", runtime.now()))
             await asyncio.wait([first, second])
-            await lane.close()
+            await executor.close()
 
         world.run(_as_part_of(world, runtime, work()))
         assert [what for what, _ in order] == ["meanwhile", "first", "second"]
@@ -157,13 +157,13 @@ def test_a_call_that_holds_the_interpreter_stops_its_machine() -> None:
         ticks: list[float] = []
 
         async def work() -> None:
-            lane = runtime.workers("lane")
-            reading = lane.submit(store.get, b"key")
+            executor = runtime.workers("lane")
+            reading = executor.submit(store.get, b"key")
             for _ in range(3):
                 await asyncio.sleep(0.5)
                 ticks.append(runtime.now())
             await reading
-            await lane.close()
+            await executor.close()
 
         world.run(_as_part_of(world, runtime, work()))
         assert ticks[0] >= 3.0

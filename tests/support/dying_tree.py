@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 
-from bookkeeper.metadata.tree import Listing, Member, Node, Operation, RecordTree, Written
+from bookkeeper.metadata.tree import EphemeralNode, Listing, Node, Operation, RecordTree, Written
 
 
 class Killed(BaseException):
@@ -55,8 +55,8 @@ class DyingTree(RecordTree):
         assert isinstance(written, dict)
         return written
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
-        return await self._tree.enter(directory, name, data)
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> EphemeralNode:
+        return await self._tree.create_ephemeral(directory, name, data)
 
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:
         return await self._tree.get(path, fresh=fresh)

@@ -18,7 +18,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
 from bookkeeper.metadata.records.driver import RecordDriver
 from bookkeeper.metadata.records.ledgers import ledger_key
-from bookkeeper.metadata.records.store import Topic, Transaction
+from bookkeeper.metadata.records.store import Table, Transaction
 from bookkeeper.metadata.sqlite import SqliteDriver
 from bookkeeper.metadata.uri import parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
@@ -128,7 +128,7 @@ class RecordStoreUnderTest(StoreUnderTest):
         assert isinstance(driver, RecordDriver)
 
         def put(tx: Transaction) -> None:
-            tx.put(Topic.LEDGERS, ledger_key(ledger_id), data)
+            tx.put(Table.LEDGERS, ledger_key(ledger_id), data)
 
         await driver._link.change("test.put_raw", put)
 

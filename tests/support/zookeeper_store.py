@@ -20,7 +20,7 @@ _REQUESTS = {
     "auditor.vote": ("create", "/V_"),
     "underreplication.poll": ("create", "/locks/"),
     "tree.commit": ("commit", ""),
-    "tree.enter": ("create", "/member_"),
+    "tree.create_ephemeral": ("create", "/member_"),
 }
 """By operation: the request that does it, and what is in its path."""
 

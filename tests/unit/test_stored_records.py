@@ -205,7 +205,7 @@ async def test_garbage_collection_schedule(files):
 
 async def test_truncation_mark(driver):
     await driver.tree.make((paths := LogPaths("/ns", "s")).root)
-    await driver.tree.make(path := paths.truncation((await driver.tree.get(paths.root)).stamp))
+    await driver.tree.make(path := paths.truncation((await driver.tree.get(paths.root)).write_id))
     plain = mark.Mark(path, DLSN(2, 1, 0), -1)
     full = mark.Mark(path, DLSN(4, 0, 0), -1, 3, DLSN(3, 0, 0), DLSN(2, 5, 1).tagged(0), ((4, 9),))
     assert plain.write().data == b'{"before":"AQAAAAAAAAACAAAAAAAAAAEAAAAAAAAAAA==","v":1}'

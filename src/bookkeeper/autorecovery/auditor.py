@@ -3,7 +3,7 @@
 One autorecovery process per cluster is elected auditor. It runs one task at a time, and none while re-replication is
 disabled.
 
-- When bookies register or leave, `losses` decides whether a bookie audit is due at once or after
+- When bookies register or leave, `audit_schedule` decides whether a bookie audit is due at once or after
   `lostBookieRecoveryDelay`. A term begins with an audit, so nothing that happened without an auditor is missed.
 - The delay also covers a single bookie that is absent when the term begins (the previous auditor may be restarting),
   and bookies that do not respond to the check of all ledgers. That check is repeated when their delay is over.
@@ -31,8 +31,8 @@ from ..metadata.api import CheckKind, MetadataDriver, Mode
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId
+from .audit_schedule import AuditSchedule, Due, count_absences
 from .audits import AuditReport, ReplicasReport, audit_bookies, check_all_ledgers, check_replicas, unneeded
-from .losses import Due, Losses, outlook
 from .placement import PlacementReport, check_placement
 from .repair import Repair
 from .restarts import Restarts
@@ -72,7 +72,7 @@ class Auditor:
         """The result of the last replicas check."""
         self.placement = PlacementReport()
         """The result of the last placement check."""
-        self._losses = Losses((), 0)
+        self._schedule = AuditSchedule((), 0)
         self._first_audit = True
         self._departed: set[BookieId] = set()  # absent, and found in no ledger
         self._silent_since: dict[BookieId, float] = {}  # bookies that did not respond to the last check
@@ -107,7 +107,7 @@ class Auditor:
             except MetadataError as error:
                 log.warning("cannot start the auditor: %s; retrying", error)
                 await asyncio.sleep(RETRY_SECONDS)
-        self._losses = Losses(members, delay)
+        self._schedule = AuditSchedule(members, delay)
 
     @property
     def _intervals(self) -> dict[CheckKind, int]:
@@ -147,7 +147,7 @@ class Auditor:
         first = True
         async with aclosing(self._driver.underreplication.watch_lost_bookie_recovery_delay()) as delays:
             async for seconds in delays:
-                if not first or seconds != self._losses.delay:
+                if not first or seconds != self._schedule.delay:
                     yield seconds
                 first = False
 
@@ -162,7 +162,7 @@ class Auditor:
 
     async def _wait_until_due(self) -> None:
         """Wait for a watch event, or until an audit or check is due."""
-        checks = () if self._losses.planned else self._checks.values()  # they wait for a delayed audit
+        checks = () if self._schedule.planned else self._checks.values()  # they wait for a delayed audit
         left = min((self._audit_at, *checks)) - self._runtime.now()
         if left <= 0 or self._bookies_changed or self._delays:
             return
@@ -181,18 +181,18 @@ class Auditor:
                 self._bookies_changed = False
                 available = await self._repair.available()
                 self._departed.difference_update(available)
-                if self._losses.delay and len(absent := self._losses.absent(available)) > 1:
+                if self._schedule.delay and len(absent := self._schedule.absent(available)) > 1:
                     await self._find_departed(absent)
-                waited = self._losses.planned
-                self._plan(self._losses.changed(available), waited)
+                waited = self._schedule.planned
+                self._plan(self._schedule.changed(available), waited)
             while self._delays:
-                waited = self._losses.planned
-                due = self._losses.delay_set(self._delays.pop(0))
+                waited = self._schedule.planned
+                due = self._schedule.delay_set(self._delays.pop(0))
                 self._asked = self._asked or due is Due.NOW
                 self._plan(due, waited)
             if self._runtime.now() >= self._audit_at:
                 await self._audit()
-            elif not self._losses.planned:
+            elif not self._schedule.planned:
                 for kind, due_at in self._checks.items():
                     if self._runtime.now() >= due_at:
                         await self._check(kind)
@@ -212,9 +212,10 @@ class Auditor:
             case Due.NOW:
                 self._audit_at = now
             case Due.LATER:
-                self._audit_at = now + self._losses.delay
+                self._audit_at = now + self._schedule.delay
                 log.info(
-                    "a bookie is unavailable; its ledgers will be marked in %d s unless it returns", self._losses.delay
+                    "a bookie is unavailable; its ledgers will be marked in %d s unless it returns",
+                    self._schedule.delay,
                 )
             case Due.NEVER:
                 self._audit_at = self._next_periodic()
@@ -228,30 +229,30 @@ class Auditor:
     async def _find_departed(self, absent: Collection[BookieId]) -> None:
         """Stop tracking absent bookies that no ledger names, such as replaced machines whose cookies remain."""
         self._departed |= await unneeded(self._driver, set(absent) - self._departed)
-        self._losses.forget(self._departed)
+        self._schedule.forget(self._departed)
 
     async def _audit(self) -> None:
         available = await self._repair.available()
         members = (await self._driver.discovery.list_all()).value | available
-        self._losses.begun()
+        self._schedule.begun()
         self._departed.difference_update(available)
-        seen = outlook(members, available)
-        if not self._asked and (not seen.plausible or (self._first_audit and self._losses.delay and seen.absent > 1)):
+        seen = count_absences(members, available)
+        if not self._asked and (not seen.plausible or (self._first_audit and self._schedule.delay and seen.absent > 1)):
             await self._find_departed(members - available)
         members -= self._departed
-        seen = outlook(members, available)
+        seen = count_absences(members, available)
         if not seen.plausible and not self._asked:
             log.warning(
                 "%d of %d bookies are unavailable, which suggests a network partition, so no ledgers are marked; "
                 "run `bookkeeper repair audit` to mark them anyway",
                 *(seen.absent, seen.members),
             )
-            self._losses.declined()
+            self._schedule.declined()
             self._audit_at = self._runtime.now() + RETRY_SECONDS
             return
-        if self._first_audit and self._losses.delay and seen.absent == 1 and not self._asked:
+        if self._first_audit and self._schedule.delay and seen.absent == 1 and not self._asked:
             available, self._bookies_changed = members, True  # its delay starts with the next step
-        if self._asked or self._losses.delay:
+        if self._asked or self._schedule.delay:
             await self._restarts.end(members - available)
         with self.stats.AUDIT_BOOKIES_TIME.timed(self._runtime.now):
             report = await audit_bookies(self._driver, available, self._restarts)
@@ -260,7 +261,7 @@ class Auditor:
             await self._driver.underreplication.set_repair_order(order)
         audit_at = await self._next_audit(report.restarting)
         self.stats.audited(report.marked, report.bytes)
-        self._losses.audited(available | report.restarting)  # restarting bookies stay under watch
+        self._schedule.audited(available | report.restarting)  # restarting bookies stay under watch
         self._asked = self._first_audit = False
         self._audit_at = audit_at
         _log_report("bookie audit", report)
@@ -292,7 +293,7 @@ class Auditor:
                 now = self._runtime.now()
                 self._silent_since = {bookie: self._silent_since.get(bookie, now) for bookie in report.silent}
                 if report.silent - report.lost:
-                    interval = min(interval, self._losses.delay)
+                    interval = min(interval, self._schedule.delay)
         await self._driver.underreplication.set_check_time(kind, self._runtime.wall_ms())
         self._checks[kind] = self._runtime.now() + interval
 
@@ -309,7 +310,7 @@ class Auditor:
     def _in_grace(self, bookie: BookieId) -> bool:
         """Whether a bookie that does not respond is still within `lostBookieRecoveryDelay`."""
         now = self._runtime.now()
-        delay = self._delays[-1] if self._delays else self._losses.delay
+        delay = self._delays[-1] if self._delays else self._schedule.delay
         return now < self._silent_since.get(bookie, now) + delay
 
     async def _check_placement(self) -> PlacementReport:

@@ -37,7 +37,7 @@ class Blockers:
             record = (await self._driver.ledgers.read(ledger_id)).value
         except NoSuchLedger:
             return ""
-        available = await self._repair.standing.available()
+        available = await self._repair.bookie_cache.available()
         return await self._obstacle(record, available) or await self._unreadable(record)
 
     async def unexplained(self, ledger_id: int) -> str:

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from ..bookie.repair.status import refilling_bookies
 from ..client.client import BookKeeper
 from ..client.reads.replicas import Copy, CopyStatus, Replicas
 from ..errors import BKError, DataUnknownError
 from ..metadata.api import MetadataDriver
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.lost_entries import lost_entries
 from ..types import BookieId
@@ -102,7 +102,7 @@ async def _witnesses(
     replicas = Replicas(client.context, metadata, digest_of(metadata))
     bookies = replicas.bookies(entry_id)
     replies = await asyncio.gather(*(replicas.one(bookie, entry_id) for bookie in bookies))
-    refilling = await refilling_bookies(driver)
+    refilling = await BookieRecords(driver).refilling()
     found = []
     for bookie, reply in zip(bookies, replies, strict=True):
         copy = replicas.examine(entry_id, reply)

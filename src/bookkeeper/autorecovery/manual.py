@@ -18,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress
 
-from ..bookie.node.freed_ids import free_id
 from ..client.client import BookKeeper
 from ..errors import (
     BKError,
@@ -35,8 +34,8 @@ from ..errors import (
     UnsafeOperationError,
 )
 from ..metadata.api import MetadataDriver
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.stops import withdraw_stop
 from ..metadata.walking import AT_ONCE, records
 from ..runtime import TaskScope
 from ..types import BookieId, LedgerState
@@ -306,7 +305,7 @@ async def decommission(
     `MetadataError`.
     """
     await _require_stopped(repair, bookie)
-    await withdraw_stop(driver, bookie)
+    await BookieRecords(driver).withdraw_stop(bookie)
     await trigger_audit(driver)
     blockers = Blockers(driver, repair, bookie)
     reasons: dict[int, str] = {}
@@ -374,7 +373,7 @@ async def remove_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
             f"the cookie of {bookie} was kept, because {len(left)} ledgers still store entries on it "
             f"(first: {left[0]}); recover them first"
         )
-    await free_id(driver, bookie)
+    await BookieRecords(driver).free_id(bookie)
     try:
         if cookie is None:
             return False

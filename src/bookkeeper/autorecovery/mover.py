@@ -28,11 +28,11 @@ from ..errors import BKError, BookKeeperError, ServiceUnavailable, SessionLost, 
 from ..metadata.api import LedgerLock
 from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ..types import BookieId
+from .bookie_cache import BookieCache
 from .checker import digest_of
 from .fragments import Fragment
 from .gaps import GapFinder
 from .moves import SupersededError, is_moved, moved
-from .standing import Standing
 
 log = logging.getLogger(__name__)
 
@@ -58,10 +58,15 @@ class Mover:
     """
 
     def __init__(
-        self, context: ClientContext, standing: Standing, lock: LedgerLock, copy: CopyFragment, flush_seconds: float
+        self,
+        context: ClientContext,
+        bookie_cache: BookieCache,
+        lock: LedgerLock,
+        copy: CopyFragment,
+        flush_seconds: float,
     ) -> None:
         self._context = context
-        self._standing = standing
+        self._bookie_cache = bookie_cache
         self._lock = lock
         self._copy = copy
         self._java_seconds = JAVA_CHECKPOINTS * flush_seconds
@@ -84,7 +89,7 @@ class Mover:
         for fragment, chosen in changes.items():
             assert fragment.settled
             for target in chosen.values():
-                if target not in fragment.ensemble and await self._standing.is_java(target):
+                if target not in fragment.ensemble and await self._bookie_cache.is_java(target):
                     self._stable_at = self._context.runtime.now() + self._java_seconds
             await self._copy(record, fragment, chosen, avoided)
 
@@ -122,7 +127,7 @@ class Mover:
         finder = GapFinder(Replicas(self._context, record, digest_of(record)))
         for fragment, chosen in changes.items():
             for index, target in chosen.items():
-                read_all = await self._standing.is_java(target)
+                read_all = await self._bookie_cache.is_java(target)
                 entry_id = await finder.first_missing(fragment.with_bookies(chosen), index, verify=read_all)
                 if entry_id is not None:
                     raise CopyMissingError(
@@ -151,7 +156,7 @@ class Mover:
             fragment.with_bookies(chosen): {index: fragment.ensemble[index] for index in chosen}
             for fragment, chosen in changes.items()
         }
-        available = await self._standing.available()
+        available = await self._bookie_cache.available()
         if all(available.issuperset(sources.values()) for sources in back.values()):
             with suppress(SupersededError):
                 await self._switch(record, back)

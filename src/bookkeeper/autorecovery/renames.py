@@ -15,9 +15,9 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 
-from ..bookie.node.freed_ids import free_id
 from ..errors import NoSuchLedger
 from ..metadata.api import MetadataDriver
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.update import update_ledger
 from ..metadata.walking import batches
@@ -70,7 +70,7 @@ class Renaming:
     async def run(self, limit: int | None, progress: Callable[[Renamed], None]) -> Renamed:
         """Update all ledgers, or the first `limit`, and call `progress` after each. Raises `MetadataError`."""
         if not self._dry_run and not await dependent_ledgers(self._driver, self._new):
-            await free_id(self._driver, self._new, successor=self._old)
+            await BookieRecords(self._driver).free_id(self._new, successor=self._old)
         async with aclosing(batches(self._driver.ledgers, self._at_once)) as found:
             async for ledgers in found:
                 left = len(ledgers) if limit is None else limit - self.report.issued

@@ -39,6 +39,7 @@ from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import master_key
 from ..types import BookieId, LedgerState
+from .bookie_cache import BookieCache
 from .checker import Damage, LedgerChecker, digest_of
 from .copying.copy import Copier
 from .copying.pace import Pace
@@ -48,7 +49,6 @@ from .locks import LockLostError, use_lock
 from .mover import Mover
 from .moves import Choose, differences, misplaced, possible_targets, targets
 from .space import Space
-from .standing import Standing
 from .stats import WorkerStats
 
 log = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ class Repair:
         self._space = space
         self._pace = pace
         self._first_batch = first_batch
-        self.standing = Standing(driver, client.context)
+        self.bookie_cache = BookieCache(driver, client.context)
         self.stats = WorkerStats()
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
 
@@ -100,7 +100,7 @@ class Repair:
 
     def mover(self, lock: LedgerLock) -> Mover:
         """Create a `Mover` for a locked ledger. The caller must run `fill_gaps` before it clears the ledger's mark."""
-        return Mover(self._context, self.standing, lock, self.copy, self._flush_seconds)
+        return Mover(self._context, self.bookie_cache, lock, self.copy, self._flush_seconds)
 
     async def locked(self, ledger_id: int, work: Callable[[Mover], Awaitable[None]]) -> None:
         """Lock a ledger, run `work` with a `Mover`, and verify its moves again.
@@ -147,7 +147,7 @@ class Repair:
 
     async def damages(self, metadata: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
         """Return a ledger's under-replicated fragments. Raises `MetadataError`."""
-        return await self._checker.check(metadata, last_confirmed, await self.standing.available(), percentage)
+        return await self._checker.check(metadata, last_confirmed, await self.bookie_cache.available(), percentage)
 
     async def fill_gaps(self, record: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
         """Copy to each running bookie of a ledger's ensembles the entries that it should have but lacks.
@@ -165,7 +165,7 @@ class Repair:
         copied = 0
         for fragment in fragments_of(record, last_confirmed):
             for index, bookie in enumerate(fragment.ensemble):
-                if silent and bookie not in suspects and await self.standing.is_java(bookie):
+                if silent and bookie not in suspects and await self.bookie_cache.is_java(bookie):
                     continue  # its entries must all be read, which can wait while the mark stays anyway
                 if bookie not in silent:
                     try:
@@ -202,8 +202,8 @@ class Repair:
             others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
             peers = [each for each in fragment.ensemble if each not in avoided]
             fragment = await finder.with_tail(fragment, await self._listable(peers), await self._listable(others))
-        async for missing in finder.missing(fragment, index, verify=verify or await self.standing.is_java(bookie)):
-            if bookie not in await self.standing.writable():
+        async for missing in finder.missing(fragment, index, verify=verify or await self.bookie_cache.is_java(bookie)):
+            if bookie not in await self.bookie_cache.writable():
                 raise BookKeeperError(f"{bookie} lacks entry {missing[0]} and is not writable")
             await self.copy(record, fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
             copied += len(missing)
@@ -211,19 +211,19 @@ class Repair:
 
     async def _listable(self, bookies: Sequence[BookieId]) -> list[BookieId]:
         """Filter out Java bookies, whose default engine never responds to a request for a list of entries."""
-        return [each for each in bookies if not await self.standing.is_java(each)]
+        return [each for each in bookies if not await self.bookie_cache.is_java(each)]
 
     async def repair(self, mover: Mover, record: LedgerMetadata, damages: Sequence[Damage]) -> int:
         """Re-replicate those damaged fragments that can no longer grow, and return how many succeeded. Logs
         failures."""
         repaired = 0
-        before = await self.standing.available()
+        before = await self.bookie_cache.available()
         for damage in damages:
             if not damage.fragment.settled:
                 continue
-            if damage.silent & (await self.standing.available() - before):
+            if damage.silent & (await self.bookie_cache.available() - before):
                 continue  # its bookie returned while earlier fragments were copied, so it needs a new check
-            writable = await self.standing.writable() - damage.silent
+            writable = await self.bookie_cache.writable() - damage.silent
             try:
                 chosen = await self._possible_targets(record, damage, writable)
                 record = await self._move(mover, record, damage, chosen)
@@ -256,7 +256,7 @@ class Repair:
         Returns False if a possible move failed. Raises `MetadataError`.
         """
         placement = self._context.placement
-        await self.standing.writable()
+        await self.bookie_cache.writable()
         found = misplaced(record, placement.adherence)
         failed = done = 0
         for fragment in found:
@@ -284,7 +284,7 @@ class Repair:
         self, record: LedgerMetadata, damage: Damage, excluded: Collection[BookieId] = ()
     ) -> dict[int, BookieId]:
         """Choose replacements for a fragment's bad bookies, except `excluded`. Raises `NotEnoughBookiesError`."""
-        await self.standing.writable()  # refreshes the placement policy's bookies and groups
+        await self.bookie_cache.writable()  # refreshes the placement policy's bookies and groups
         pick = partial(targets, damage.fragment, damage.bad)
         return await self._with_room(record, damage.fragment, pick, self._space.limits.last_copy, excluded)
 
@@ -331,7 +331,7 @@ class Repair:
             refilling += waiting
 
     async def _refilling(self, bookies: Collection[BookieId]) -> list[BookieId]:
-        return [bookie for bookie in bookies if await self.standing.is_refilling(bookie)]
+        return [bookie for bookie in bookies if await self.bookie_cache.is_refilling(bookie)]
 
     async def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
         """Return a fragment's bad bookies for which a replacement with enough space exists. Raises `MetadataError`."""
@@ -364,7 +364,7 @@ class Repair:
         """
         return await self._move(mover, record, damage, await self.targets(record, damage, excluded))
 
-    async def mend(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
+    async def rewrite(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
         """Copy the confirmed entries `first` to `last` again to the bookie at an ensemble index. Changes no metadata.
 
         Raises `ReadError` if no other bookie has one of them, and the target's `BKError` if it rejects one.
@@ -415,7 +415,7 @@ class Repair:
         """Return the running bookies in an under-replicated ledger's ensembles or mark, which may hold its entries."""
         mark = await self._driver.underreplication.info(record.ledger_id)
         named = () if mark is None else (*mark.replicas, *bookies_of(record))
-        return sorted((await self.standing.available()).intersection(named))
+        return sorted((await self.bookie_cache.available()).intersection(named))
 
     async def _holder_of(self, record: LedgerMetadata, entry_id: int) -> BookieId | None:
         """Return a running bookie outside an entry's write set that has the entry, or None."""

@@ -17,12 +17,12 @@ from dataclasses import dataclass, replace
 
 from ..bookie.node.health import Health, read_health
 from ..bookie.node.substitutes import stored_cookie
-from ..bookie.repair.status import refilling_bookies
 from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
 from ..client.wire.results import DATA_UNKNOWN, EXPLICIT_NEGATIVES, OK, READ, result_code
 from ..errors import BKError, CorruptMetadata, IllegalOpError, ReadError, from_code
 from ..metadata.api import MetadataDriver
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.lost_entries import lost_entries, with_lost_entries
 from ..metadata.restores import RestoreRecords
@@ -69,7 +69,7 @@ class Unrecoverable:
     async def find(self) -> AsyncGenerator[Loss, None]:
         """Yield the unrecoverable ledgers. Only ledgers whose metadata suggests a loss are surveyed."""
         running = await self._repair.available()
-        sound = running.difference(await refilling_bookies(self._driver))
+        sound = running.difference(await BookieRecords(self._driver).refilling())
         stuck = {each for health in (await read_health(self._driver, running)).values() for each in health.unrestored}
         async with aclosing(self._driver.underreplication.list()) as marks:
             marked = {mark.ledger_id async for mark in marks}

@@ -149,7 +149,7 @@ class ReplicationWorker:
                 try:
                     async with aclosing(self._driver.discovery.watch(Mode.WRITABLE)) as changes:
                         async for writable in changes:
-                            self._repair.standing.invalidate()
+                            self._repair.bookie_cache.invalidate()
                             if known is not None and writable.value - known:
                                 self._arrival.set()
                                 self._arrival = asyncio.Event()
@@ -208,7 +208,7 @@ class ReplicationWorker:
             if suspects := await self._needing_recovery(record, last_confirmed, damages):
                 self._keep(lock, partial(self._recover_after_grace, ledger_id, suspects))
                 return False
-            writable = await self._repair.standing.writable()
+            writable = await self._repair.bookie_cache.writable()
             if await self._repair.may_be_skipping(record):
                 recheck_after = max(recheck_after, QUIET_SECONDS)
             replicated = not damages and not open_end_at_risk(record, last_confirmed, writable)
@@ -247,7 +247,7 @@ class ReplicationWorker:
         first."""
         if record.state is LedgerState.IN_RECOVERY:  # no writer is left to protect, and the recovery may be abandoned
             return set(record.last_ensemble[1])
-        writable = await self._repair.standing.writable()
+        writable = await self._repair.bookie_cache.writable()
         at_risk = [damage for damage in damages if not damage.fragment.settled]
         at_risk += [Damage(fragment, fragment.gone(writable)) for fragment in open_end(record, last_confirmed)]
         return {bookie for damage in at_risk for bookie in await self._repair.replaceable(record, damage)}
@@ -288,7 +288,7 @@ class ReplicationWorker:
     async def _restarting(self, record: LedgerMetadata) -> bool:
         """Whether the ledger's only unavailable bookie is within its grace period for a restart."""
         async with self._checking_restarts:
-            return await self._restarts.remaining(bookies_of(record) - await self._repair.standing.available()) > 0
+            return await self._restarts.remaining(bookies_of(record) - await self._repair.bookie_cache.available()) > 0
 
     async def _await_restart(self, record: LedgerMetadata) -> None:
         while await self._restarting(record):  # noqa: ASYNC110
@@ -309,9 +309,9 @@ class ReplicationWorker:
         end = self._runtime.now() + self._config.openLedgerRereplicationGracePeriod / 1000
         while True:
             arrival = self._arrival
-            absent = suspects - await self._repair.standing.writable()
+            absent = suspects - await self._repair.bookie_cache.writable()
             await _wait(arrival, end - self._runtime.now())
-            suspects -= absent & await self._repair.standing.writable()
+            suspects -= absent & await self._repair.bookie_cache.writable()
             if not suspects:
                 return
             if not arrival.is_set() or self._runtime.now() >= end:
@@ -322,7 +322,7 @@ class ReplicationWorker:
             if await RestoreRecords(self._driver, await self._driver.admin.instance_id()).hold() is not None:
                 log.info("ledger %d stays open after the restore until `bookkeeper metadata resume-gc`", ledger_id)
                 return
-            self._repair.standing.invalidate()
+            self._repair.bookie_cache.invalidate()
             metadata, last_confirmed, damages = await self._examine(ledger_id)
             if still_bad := suspects & await self._needing_recovery(metadata, last_confirmed, damages):
                 log.info(

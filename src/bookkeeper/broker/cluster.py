@@ -1,6 +1,6 @@
 """The brokers of a namespace: membership, the controller, and producer ids (spec broker §6).
 
-Each broker is an ephemeral member of a directory, and the oldest member is the *controller*. It writes the leaders into
+Each broker registers an ephemeral node, and the oldest broker is the *controller*. It writes the leaders into
 the topic list, and finishes topic operations that were interrupted. Every broker watches the topic list and the
 directory.
 
@@ -19,7 +19,7 @@ from typing import NamedTuple
 from .. import Namespace
 from ..errors import BookKeeperError, ConfigurationError, MetadataError, RecordChanged, StreamMetadataError
 from ..metadata.id_blocks import LAST_INITIAL_BLOCK
-from ..metadata.tree import Member
+from ..metadata.tree import EphemeralNode
 from ..record_format import RecordFormat
 from ..runtime import TaskScope, guarded
 from ..runtime.tasks import first_completed
@@ -101,7 +101,7 @@ class Cluster:
         self._fixed_id = node_id is not None
         self._endpoints: dict[str, Endpoint] = {}
         self._enforces_acls = False
-        self._member: Member | None = None
+        self._registration: EphemeralNode | None = None
         self._on_change = on_change
         self._changed = asyncio.Event()
         self._refreshing = asyncio.Lock()
@@ -111,8 +111,13 @@ class Cluster:
     @property
     def active(self) -> bool:
         """Whether this broker believes it is registered in the metadata store. Otherwise it serves nothing."""
-        own, member = self.brokers.get(self.node_id), self._member
-        return own is not None and member is not None and own.path == member.path and not member.lost.is_set()
+        own, registration = self.brokers.get(self.node_id), self._registration
+        return (
+            own is not None
+            and registration is not None
+            and own.path == registration.path
+            and not registration.lost.is_set()
+        )
 
     @property
     def controller_id(self) -> int:
@@ -226,11 +231,11 @@ class Cluster:
         await self._leave()
 
     async def _leave(self) -> None:
-        member, self._member = self._member, None
+        registration, self._registration = self._registration, None
         self._notify()
-        if member is not None:
+        if registration is not None:
             with suppress(MetadataError):  # it then ends with the session
-                await member.leave()
+                await registration.release()
 
     async def _register(self) -> None:
         await self._tree.make(self._directory)
@@ -241,7 +246,9 @@ class Cluster:
             await self.refresh()
             self.node_id = (await self._node_ids.update(self._claim_id))[Node(-1, self._endpoints).address]
             data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls).encode()
-            self._member = await self._tree.enter(self._directory, lambda session: f"broker-{session:x}-", data)
+            self._registration = await self._tree.create_ephemeral(
+                self._directory, lambda session: f"broker-{session:x}-", data
+            )
             await self.refresh()
             self._notify()
             if self.active:
@@ -273,12 +280,16 @@ class Cluster:
         return self.node_id
 
     async def _keep_registered(self) -> None:
-        if (member := self._member) is not None:
-            await first_completed([member.lost.wait(), self._until(lambda: not self.active)])
+        if (registration := self._registration) is not None:
+            await first_completed([registration.lost.wait(), self._until(lambda: not self.active)])
             own = self.brokers.get(self.node_id)
             log.warning("broker %d has lost its registration and serves nothing until it is back", self.node_id)
             await self._leave()
-            if own is not None and own.endpoints == self._endpoints and age_rank(own.path) > age_rank(member.path):
+            if (
+                own is not None
+                and own.endpoints == self._endpoints
+                and age_rank(own.path) > age_rank(registration.path)
+            ):
                 log.error("another broker advertises %s: give each broker its own address", own.address)
                 await self._until(lambda: self.brokers.get(self.node_id) != own)
         await self._register()

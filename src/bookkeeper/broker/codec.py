@@ -38,7 +38,7 @@ MAX_ELEMENTS: Final = 100_000
 """Array elements and tagged fields in one request. Each takes far more memory than its bytes on the wire."""
 
 ELEMENTS_AT_ONCE: Final = 8192
-"""A connection decodes or encodes a message with more elements in turns, which is slower."""
+"""A connection decodes or encodes a message with more elements over several loop iterations, which is slower."""
 
 MAX_STRING_BYTES: Final = 32_767
 COPY_BELOW: Final = 8192

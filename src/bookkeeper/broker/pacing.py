@@ -11,7 +11,7 @@ from ..metadata.walking import gather_bounded
 T = TypeVar("T")
 R = TypeVar("R")
 
-ELEMENTS_PER_TURN = 256
+ELEMENTS_PER_ITERATION = 256
 
 
 async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -19,7 +19,7 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     results = []
     for item in items:
         results.append(call(item))
-        if not len(results) % ELEMENTS_PER_TURN:
+        if not len(results) % ELEMENTS_PER_ITERATION:
             await asyncio.sleep(0)
     return results
 
@@ -27,7 +27,7 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
 async def run_paced(steps: Iterable[None]) -> None:
     """Exhaust a generator, periodically yielding to the event loop."""
     for number, _ in enumerate(steps, 1):
-        if not number % ELEMENTS_PER_TURN:
+        if not number % ELEMENTS_PER_ITERATION:
             await asyncio.sleep(0)
 
 

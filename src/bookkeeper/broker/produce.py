@@ -15,13 +15,13 @@ from .connection import Reply
 from .errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
 from .memory import Pool
 from .messages import Message, Request
-from .pacing import ELEMENTS_PER_TURN
+from .pacing import ELEMENTS_PER_ITERATION
 from .partition import Partition, Partitions, Shared
 from .stats import Traffic
 
-WORK_PER_TURN = 4 << 20
+WORK_PER_ITERATION = 4 << 20
 BATCH_WORK, RECORD_WORK = 8192, 64
-"""Work is counted in bytes. After `WORK_PER_TURN`, other connections get their turn."""
+"""Work is counted in bytes. After `WORK_PER_ITERATION`, it yields to the event loop."""
 
 
 class _Produce:
@@ -69,23 +69,23 @@ class ProducerApis:
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
         """Handle Produce. If the request is large, return an async function that processes the rest of it, which the
         caller must await before starting the connection's next request."""
-        turns = self._turns(_Produce(request, reply))
-        return partial(self._take_turns, turns) if next(turns, False) else None
+        steps = self._steps(_Produce(request, reply))
+        return partial(self._finish_steps, steps) if next(steps, False) else None
 
-    async def _take_turns(self, turns: Iterator[bool]) -> None:
+    async def _finish_steps(self, steps: Iterator[bool]) -> None:
         await self._pool.until_free()
-        for _ in turns:
+        for _ in steps:
             await asyncio.sleep(0)
             await self._pool.until_free()
 
-    def _turns(self, produce: _Produce) -> Iterator[bool]:
+    def _steps(self, produce: _Produce) -> Iterator[bool]:
         for number, topic in enumerate(produce.body["topic_data"], 1):
-            if not number % ELEMENTS_PER_TURN:
+            if not number % ELEMENTS_PER_ITERATION:
                 yield True
             results: list[Message] = []
             produce.topics.append({"name": topic["name"], "partition_responses": results})
             for data in topic["partition_data"]:
-                if self._work >= WORK_PER_TURN:
+                if self._work >= WORK_PER_ITERATION:
                     self._work = 0
                     yield True
                 results.append(self._queue(produce, topic["name"], data["index"], data["records"] or b""))

@@ -25,9 +25,10 @@ from ..metadata.api import (
     Version,
     Versioned,
 )
+from ..metadata.bookie_records import cluster_directory
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.restores import RestoreRecords, cluster_directory
-from ..metadata.tree import Listing, Member, Node, Operation, RecordTree, Written
+from ..metadata.restores import RestoreRecords
+from ..metadata.tree import EphemeralNode, Listing, Node, Operation, RecordTree, Written
 from ..runtime.loop_thread import ThisThread
 from ..types import BookieId
 
@@ -249,9 +250,9 @@ class StoreTree(RecordTree):
         where = operations[0].path if operations else "nowhere"
         return await self._calls.make(self._tree.commit(operations), f"changing {where}")
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> EphemeralNode:
         return await self._calls.make(
-            self._tree.enter(directory, name, data), f"creating an ephemeral node in {directory}"
+            self._tree.create_ephemeral(directory, name, data), f"creating an ephemeral node in {directory}"
         )
 
 

@@ -6,14 +6,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
-from ..bookie.node.disk_report import read_reports, read_waiting
 from ..bookie.node.health import read_health
-from ..bookie.repair.status import refilling_bookies
 from ..client.client import BookKeeper
 from ..client.context import Placement
 from ..client.placement.usage import replica_sizes
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
+from ..metadata.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.rebalance_status import read_status
 from ..metadata.restores import RestoreRecords
@@ -46,15 +45,15 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value
     snapshot.bookies = await _probe_bookies(client, snapshot.available)
-    snapshot.disks = await read_reports(driver, snapshot.bookies, snapshot.now_ms)
+    snapshot.disks = await BookieRecords(driver).disks(snapshot.bookies, snapshot.now_ms)
     snapshot.health = await read_health(driver, snapshot.bookies)
-    snapshot.waiting = await read_waiting(driver, snapshot.down, snapshot.now_ms)
+    snapshot.waiting = await BookieRecords(driver).waiting(snapshot.down, snapshot.now_ms)
     snapshot.auditor = await driver.auditor.current()
     snapshot.repair_enabled = await driver.underreplication.is_enabled()
     with suppress(NotInitialized):  # no auditor has run yet
         snapshot.delay = await driver.underreplication.get_lost_bookie_recovery_delay()
     snapshot.health_check = await driver.flags.health_check_enabled()
-    snapshot.refilling = frozenset(await refilling_bookies(driver))
+    snapshot.refilling = frozenset(await BookieRecords(driver).refilling())
     snapshot.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
     snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
     for bookie in snapshot.bookies:

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from ..bookie.node.disk_report import DiskReport
 from ..bookie.node.health import Health
 from ..client.placement.groups import BookieGroups
 from ..metadata.api import BookieServiceInfo
+from ..metadata.bookie_records import DiskReport
 from ..metadata.rebalance_status import RebalanceStatus
 from ..metadata.restores import HoldStatus
 from ..types import BookieId

@@ -20,7 +20,7 @@ from ..errors import ServiceUnavailable, SessionLost
 from ..runtime import Runtime, TimerHandle
 from .api import Version
 from .records.driver import DEFAULT_SESSION_TIMEOUT_MS, UNLIMITED, RecordDriver
-from .records.store import END, PERMANENT, SCAN_LIMIT, Change, Changes, Record, RecordStore, Topic, Transaction
+from .records.store import END, PERMANENT, SCAN_LIMIT, Change, Changes, Record, RecordStore, Table, Transaction
 from .tree import TransactionLimits
 
 T = TypeVar("T")
@@ -54,15 +54,15 @@ class MemoryStore:
         self.faults = faults if faults is not None else StoreFaults()
         self._runtime = runtime
         self._context = contextvars.copy_context()
-        self._tables: dict[str, dict[str, Record]] = {table: {} for table in Topic}
-        self._keys: dict[str, list[str]] = {table: [] for table in Topic}
+        self._tables: dict[str, dict[str, Record]] = {table: {} for table in Table}
+        self._keys: dict[str, list[str]] = {table: [] for table in Table}
         """Each table's keys, in ascending order."""
-        self._revisions: dict[str, Version] = dict.fromkeys(Topic, 0)
+        self._revisions: dict[str, Version] = dict.fromkeys(Table, 0)
         self._revision: Version = 0
         self._sessions: dict[int, TimerHandle] = {}
         self._last_session = PERMANENT
         self._clients: dict[_Client, contextvars.Context] = {}
-        self.on_change: Callable[[Topic, str, Record | None], None] | None = None
+        self.on_change: Callable[[Table, str, Record | None], None] | None = None
         """Called at once with the table, key and new record (or None) of every change. For checkers."""
 
     # --- records ---
@@ -79,10 +79,10 @@ class MemoryStore:
             self._notify(tx.changes)
         if self.on_change is not None:
             for table, key in tx.changes:
-                self.on_change(Topic(table), key, self._tables[table].get(key))
+                self.on_change(Table(table), key, self._tables[table].get(key))
         return result
 
-    def records(self, table: Topic) -> dict[str, Record]:
+    def records(self, table: Table) -> dict[str, Record]:
         """Return a copy of a table's records by key."""
         return dict(self._tables[table])
 
@@ -109,7 +109,7 @@ class MemoryStore:
         timer.cancel()
 
         def remove(tx: Transaction) -> None:
-            for table in Topic:
+            for table in Table:
                 for record in self.records(table).values():
                     if record.session == session:
                         tx.delete(table, record.key)
@@ -139,13 +139,13 @@ class _MemoryTransaction(Transaction):
     def __init__(self, store: MemoryStore) -> None:
         self._store = store
         self.changes: list[Change] = []
-        self._before: list[tuple[Topic, str, Record | None, Version]] = []
+        self._before: list[tuple[Table, str, Record | None, Version]] = []
         """The undo log: table, key, record and table revision before each change."""
 
-    def get(self, table: Topic, key: str) -> Record | None:
+    def get(self, table: Table, key: str) -> Record | None:
         return self._store._tables[table].get(key)
 
-    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Table, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         if session != PERMANENT and not self._store.is_live(session):
             raise SessionLost("the session with the metadata store has ended")
         old = self.get(table, key)
@@ -156,34 +156,34 @@ class _MemoryTransaction(Transaction):
         self._store._tables[table][key] = Record(key, bytes(data), version, ctime, session)
         return version
 
-    def delete(self, table: Topic, key: str) -> None:
+    def delete(self, table: Table, key: str) -> None:
         old = self.get(table, key)
         if old is not None:
             self._next_revision(table, key, old)
             self._remove(table, key)
 
-    def _remove(self, table: Topic, key: str) -> None:
+    def _remove(self, table: Table, key: str) -> None:
         keys = self._store._keys[table]
         del keys[bisect_left(keys, key)]
         del self._store._tables[table][key]
 
-    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+    def scan(self, table: Table, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
         records = self._store._tables[table]
         return [records[key] for key in self.keys(table, after=after, limit=limit)]
 
-    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+    def keys(self, table: Table, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
         keys = self._store._keys[table]
         start, end = bisect_right(keys, after), bisect_left(keys, before)
         return keys[start : end if limit is None else min(end, start + limit)]
 
-    def clear(self, table: Topic) -> None:
+    def clear(self, table: Table) -> None:
         for key in self.keys(table):
             self.delete(table, key)
 
-    def revision(self, table: Topic) -> Version:
+    def revision(self, table: Table) -> Version:
         return self._store._revisions[table]
 
-    def _next_revision(self, table: Topic, key: str, old: Record | None) -> Version:
+    def _next_revision(self, table: Table, key: str, old: Record | None) -> Version:
         store = self._store
         self._before.append((table, key, old, store._revisions[table]))
         self.changes.append((table, key))

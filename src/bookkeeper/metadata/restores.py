@@ -17,7 +17,6 @@ from ..record_format import RecordFormat
 from ..types import BookieId
 from .api import MetadataDriver, Version, Versioned
 from .bookie_records import BookieRecords, Witness, directory_of
-from .bookie_records import cluster_directory as cluster_directory
 from .tree import Check, Delete
 
 SURVEYING = -1

@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 from ..errors import MetadataError, NoSuchRecord
 from .api import MetadataDriver, SessionEvent
 from .bookie_records import cluster_directory
-from .tree import Member
+from .tree import EphemeralNode
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class SessionRecord:
         self._owner = quote(owner, safe="")
         self._state = state
         self._interval = interval
-        self._node: Member | None = None
+        self._node: EphemeralNode | None = None
         self._published = b""
         self._count = 0
         self._reconnected = False
@@ -96,18 +96,18 @@ class SessionRecord:
         self._node, self._published = new, state
         if old is not None:
             with suppress(MetadataError):  # it is then removed later
-                await old.leave()
+                await old.release()
         return suspect
 
-    async def _publish(self, state: bytes) -> Member:
+    async def _publish(self, state: bytes) -> EphemeralNode:
         directory = f"{await cluster_directory(self._driver)}/sessions"
         await self._driver.tree.make(directory)
         self._count += 1
-        return await self._driver.tree.enter(
+        return await self._driver.tree.create_ephemeral(
             directory, lambda session: f"{self._owner}+{session:x}+{self._count}+", state
         )
 
-    async def _remove_all_but(self, keep: Member) -> None:
+    async def _remove_all_but(self, keep: EphemeralNode) -> None:
         directory, _, name = keep.path.rpartition("/")
         listing = await self._driver.tree.children(directory)
         for other in listing.names if listing else ():

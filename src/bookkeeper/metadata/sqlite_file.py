@@ -40,7 +40,7 @@ from ..errors import (
 )
 from .api import Version
 from .records.ledgers import ID_COUNTER, next_id_of
-from .records.store import END, PERMANENT, SCAN_LIMIT, Change, Changes, Record, Topic, Transaction
+from .records.store import END, PERMANENT, SCAN_LIMIT, Change, Changes, Record, Table, Transaction
 from .records.store_client import instance_of
 from .sqlite_ids import IdHighWater
 
@@ -239,7 +239,7 @@ class SqliteFile:
                 for call in calls:
                     changes += self._run_one(db, call)
                 tx = _SqliteTransaction(self, db)
-                counter = (tx.instance(), next_id_of(tx)) if (Topic.CLUSTER, ID_COUNTER) in changes else None
+                counter = (tx.instance(), next_id_of(tx)) if (Table.CLUSTER, ID_COUNTER) in changes else None
             if counter is not None:
                 IdHighWater(self.path, self.root).raise_to(*counter)
         except Exception as error:
@@ -497,14 +497,14 @@ class _SqliteTransaction(Transaction):
         self._wall_ms = file.wall_ms
         self.changes: list[Change] = []
 
-    def get(self, table: Topic, key: str) -> Record | None:
+    def get(self, table: Table, key: str) -> Record | None:
         row = self._db.execute(
             "SELECT key, data, version, ctime_ms, session FROM records WHERE root = ? AND topic = ? AND key = ?",
             (self._root, table, key),
         ).fetchone()
         return None if row is None else _record(row)
 
-    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Table, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         if session != PERMANENT and not (self._file.owns(session) and self._is_live(session)):
             raise SessionLost("the session with the metadata store has ended")
         version = self._changed(table, key)
@@ -516,14 +516,14 @@ class _SqliteTransaction(Transaction):
         )
         return version
 
-    def delete(self, table: Topic, key: str) -> None:
+    def delete(self, table: Table, key: str) -> None:
         cursor = self._db.execute(
             "DELETE FROM records WHERE root = ? AND topic = ? AND key = ?", (self._root, table, key)
         )
         if cursor.rowcount:
             self._changed(table, key)
 
-    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+    def scan(self, table: Table, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
         rows = self._db.execute(
             "SELECT key, data, version, ctime_ms, session FROM records "
             "WHERE root = ? AND topic = ? AND key > ? ORDER BY key LIMIT ?",
@@ -531,18 +531,18 @@ class _SqliteTransaction(Transaction):
         )
         return list(map(_record, rows))
 
-    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+    def keys(self, table: Table, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
         rows = self._db.execute(
             "SELECT key FROM records WHERE root = ? AND topic = ? AND key > ? AND key < ? ORDER BY key LIMIT ?",
             (self._root, table, after, before, -1 if limit is None else limit),
         )
         return [key for (key,) in rows]
 
-    def clear(self, table: Topic) -> None:
+    def clear(self, table: Table) -> None:
         for key in self.keys(table):
             self.delete(table, key)
 
-    def revision(self, table: Topic) -> Version:
+    def revision(self, table: Table) -> Version:
         row = self._db.execute(
             "SELECT revision FROM topics WHERE root = ? AND topic = ?", (self._root, table)
         ).fetchone()
@@ -557,7 +557,7 @@ class _SqliteTransaction(Transaction):
     def _is_live(self, session: int) -> bool:
         return self._db.execute("SELECT 1 FROM sessions WHERE id = ?", (session,)).fetchone() is not None
 
-    def _changed(self, table: Topic, key: str) -> Version:
+    def _changed(self, table: Table, key: str) -> Version:
         self.changes.append((table, key))
         return record_change(self._db, self._root, table, key, self._wall_ms())
 

@@ -41,7 +41,7 @@ class Node:
 
     data: bytes
     version: Version
-    stamp: int
+    write_id: int
     """Identifies the transaction that last wrote the record. The store never uses it again, at any path."""
     session: int = 0
     """The session that owns an ephemeral record, or 0."""
@@ -55,9 +55,9 @@ class Listing:
     """In ascending order."""
     changes: int
     """The number of creations and deletions of children since the parent was created."""
-    life: int
+    parent_id: int
     """Identifies the parent, and changes if it is deleted and recreated. May be 0 before its first child."""
-    stamp: int = field(default=0, compare=False)
+    write_id: int = field(default=0, compare=False)
     """Identifies the last change of the children, if the store records that."""
 
 
@@ -116,7 +116,7 @@ class TransactionLimits:
         data = operation.data if isinstance(operation, Create | Write) else b""
         return self.path_copies * len(operation.path.encode()) + len(data) + self.overhead
 
-    def hold(self, operations: Sequence[Operation]) -> bool:
+    def fits(self, operations: Sequence[Operation]) -> bool:
         """Return whether these operations fit into one transaction."""
         if self.operations is not None and len(operations) > self.operations:
             return False
@@ -124,7 +124,7 @@ class TransactionLimits:
 
     def check(self, operations: Sequence[Operation]) -> None:
         """Raise `RecordTooLarge` unless these operations fit into one transaction."""
-        if not self.hold(operations):
+        if not self.fits(operations):
             raise RecordTooLarge(
                 f"a transaction of {len(operations)} operations and {sum(map(self.cost, operations))} bytes (the first "
                 f"is at {operations[0].path}) exceeds the metadata store's limit: "
@@ -133,7 +133,7 @@ class TransactionLimits:
             )
 
 
-class Member(Protocol):
+class EphemeralNode(Protocol):
     """A handle on an ephemeral record that this driver created."""
 
     @property
@@ -146,7 +146,7 @@ class Member(Protocol):
     def lost(self) -> asyncio.Event:
         """An event that is set for good once the record is gone, or its session may have expired by the local clock."""
 
-    async def leave(self) -> None:
+    async def release(self) -> None:
         """Delete the record, unless it is already lost. After a failure, it is deleted later or with its session."""
 
 
@@ -189,7 +189,7 @@ class RecordTree(ABC):
         """Apply operations atomically. Raises the error of the operation that failed, or `RecordTooLarge`."""
 
     @abstractmethod
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> EphemeralNode:
         """Create an ephemeral sequential child of `directory`, named `name(session)` plus a ten-digit number.
 
         A failed or cancelled call leaves no record. Raises `NoSuchRecord` for the directory, and `SessionLost`.

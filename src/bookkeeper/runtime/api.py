@@ -15,7 +15,7 @@ Theory of operation
   is delivered on the loop. It touches no state of the loop. Between construction and serving (boot, replay,
   offline tools) blocking calls may be made directly; and a journal makes small writes on the loop, which only reach
   the page cache (`bookie.journal.writer`).
-- A `Workers` of one is a lane: its calls run strictly one after the other, in the order they were handed in.
+- A `Workers` with one thread is a serial executor: it runs calls one at a time, in the order of submission.
 - In the simulation a worker's function runs at some virtual moment in one piece, unless the simulated machine
   crashes in it: then it is cut at one of its file calls, and its result is never delivered.
 - Nothing may depend on the iteration order of sets of objects, on `id()` or on `hash()` of strings: the
@@ -47,7 +47,7 @@ class TimerHandle(Protocol):
 
 
 class Workers(ABC):
-    """A named group of background threads for blocking calls. With `count` 1 it keeps order: a lane."""
+    """A named group of background threads for blocking calls. With `count` 1 it runs them in order."""
 
     name: str
     count: int
@@ -58,7 +58,7 @@ class Workers(ABC):
     ) -> None:
         """Run `call(*args)` on a worker, then `done(result, error)` on the loop. The cheap form: no future.
 
-        May be called from another worker's call too, so that one lane can hand on to the next.
+        May be called from another worker's call too, so that one executor can pass work to the next.
         """
 
     def submit(self, call: Callable[..., T], *args: Any) -> asyncio.Future[T]:

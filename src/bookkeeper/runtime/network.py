@@ -37,8 +37,8 @@ _SIOCGIFADDR = 0x8915
 
 
 class Listener(ServiceListener):
-    """Accepts connections, one in a turn of the loop: those that are served already do not wait for a thousand new
-    ones. The rest stay in the backlog of the socket."""
+    """Accepts connections, one per loop iteration, so that open ones do not wait for a thousand new ones.
+    The rest stay in the backlog of the socket."""
 
     def __init__(
         self, sock: socket.socket, protocol_factory: Callable[[], asyncio.Protocol], pause_after: PauseAfter

@@ -43,7 +43,7 @@ SWITCH_INTERVAL_SECONDS = 0.00005
 """How long one thread may hold the interpreter while another wants it. With Python's default of 5 ms an index flush
 would add that to every answer. It must be shorter than the loop goes without a system call, too: a thread that waits
 asks for the interpreter only when it was held for so long without a pause. At 0.5 ms the journal's thread, beside a
-loop that sends and receives all the time, waited some 10 ms for its turn."""
+loop that sends and receives all the time, waited some 10 ms for the interpreter."""
 
 GIVE_WAY_SECONDS = 0.00005
 """Pause of a worker that gives way. A waiting thread needs about this long to wake up and take the interpreter."""

@@ -42,7 +42,7 @@ def guarded(what: str) -> Iterator[None]:
 
 def call_guarded(what: str, call: Callable[[], object]) -> None:
     """`guarded` for a plain call from a callback of the loop, where there is no task to be cancelled: at a fraction of
-    the cost, as there may be ten thousand in a turn."""
+    the cost, as there may be ten thousand in one loop iteration."""
     try:
         call()
     except Exception:

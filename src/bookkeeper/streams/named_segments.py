@@ -136,7 +136,7 @@ class NamedSegments:
         if node is None:
             raise StreamNotFoundError(f"there is no stream {self._name} in {self._paths.namespace}")
         check_layout(node.data, self._paths)
-        if node.stamp != self._records.layout_stamp:
+        if node.write_id != self._records.layout_write_id:
             raise StreamNotFoundError(
                 f"stream {self._name} was deleted and created again; discard its saved positions and open a new reader"
             )

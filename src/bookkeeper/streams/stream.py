@@ -284,7 +284,7 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
             raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
         paths = [each.path for each in await list_leftovers(context.tree, source)]
         nodes = zip(paths, await context.tree.get_many(paths), strict=True)
-        if not context.tree.limits.hold(4 * [Create(path, node.data) for path, node in nodes if node is not None]):
+        if not context.tree.limits.fits(4 * [Create(path, node.data) for path, node in nodes if node is not None]):
             raise Unsupported(  # the last transaction moves them, together with the stream's other records
                 f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
                 "period or lower it, and run `bookkeeper stream maintain`"

@@ -51,8 +51,8 @@ from .blocking import Blocking, Deadline, until_closed
 
 log = logging.getLogger(__name__)
 
-TURN_ENTRIES = 512
-TURN_BYTES = 256 * 1024
+ENTRIES_PER_ITERATION = 512
+BYTES_PER_ITERATION = 256 * 1024
 """The limit on what the loop takes from the queue per iteration."""
 
 CHUNK_ENTRIES = 1024
@@ -247,7 +247,7 @@ class PostQueue(Blocking, ABC):
         self._posted.append(post)
         if not self._awake:
             try:
-                self._thread.call_soon(self._turn)
+                self._thread.call_soon(self._process)
             except LoopEnded:
                 self._posted.pop()
                 raise ClientClosedError from None
@@ -273,11 +273,11 @@ class PostQueue(Blocking, ABC):
 
     # --- on the loop ---
 
-    def _turn(self, grown: bool = False) -> None:
+    def _process(self, grown: bool = False) -> None:
         """Pass queued posts to the writer, up to the limit for one loop iteration."""
         posted = self._posted
         entries = size = 0
-        while entries < TURN_ENTRIES and size < TURN_BYTES:
+        while entries < ENTRIES_PER_ITERATION and size < BYTES_PER_ITERATION:
             if not posted:
                 with self._lock:
                     if not posted:
@@ -285,7 +285,7 @@ class PostQueue(Blocking, ABC):
                         return
             if posted[0].growing:
                 if len(posted) == 1 and not grown:
-                    asyncio.get_running_loop().call_later(GROW_SECONDS, self._turn, True)
+                    asyncio.get_running_loop().call_later(GROW_SECONDS, self._process, True)
                     return
                 with self._lock:
                     posted[0].growing = grown = False
@@ -296,7 +296,7 @@ class PostQueue(Blocking, ABC):
                 self._settle(post)
             elif not self._begin(post):
                 return  # the pending task continues with the rest
-        asyncio.get_running_loop().call_soon(self._turn)
+        asyncio.get_running_loop().call_soon(self._process)
 
     def _begin(self, post: Post) -> bool:
         """Pass a post to the writer. Returns False if the writer is not ready for the next one."""
@@ -308,7 +308,7 @@ class PostQueue(Blocking, ABC):
 
     @abstractmethod
     def _start(self, post: Post) -> bool:
-        """Start the append. After False, the subclass calls `_turn` when the writer is ready for the next post."""
+        """Start the append. After False, the subclass calls `_process` when the writer is ready for the next post."""
 
     def _hand_over(self, post: Post, appending: asyncio.Future[Any]) -> None:
         """Give the outcome of an append to its thread."""
@@ -412,7 +412,7 @@ class AppendQueue(PostQueue):
         appending = await self._target.start_when_ready(post)
         appending.add_done_callback(partial(self._hand_over, post))
         if self._ordered:
-            self._turn()
+            self._process()
 
     async def _send_many(self, post: Post) -> None:
         assert isinstance(post.payload, list)
@@ -420,7 +420,7 @@ class AppendQueue(PostQueue):
         try:
             await self._target.send_many(post.payload, ids)
         finally:
-            self._turn()
+            self._process()
         await self._target.confirm_many(ids)
         post.future.set_result(ids)
         self._settle(post)
@@ -437,7 +437,7 @@ class AppendQueue(PostQueue):
             return
         self._fail(post, error)
         if self._ordered and not isinstance(post.payload, list):
-            self._turn()
+            self._process()
 
     async def sent(self) -> None:
         """Wait until everything that was taken over has been sent."""

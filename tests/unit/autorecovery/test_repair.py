@@ -63,7 +63,7 @@ async def test_a_refilling_bookie_takes_only_last_copies_until_its_first_round_e
     if copies == 3:
         assert await repair.repair(mover, record, damages) == 0
         await BookieRecords(cluster.driver).announce_refill(spares[0].id)  # some of its ledgers are still incomplete
-        repair.standing.invalidate()
+        repair.bookie_cache.invalidate()
     assert await repair.repair(mover, record, damages) == 1
 
 

@@ -10,7 +10,6 @@ from contextlib import suppress
 import pytest
 
 from bookkeeper.bookie.node import disks
-from bookkeeper.bookie.node.disk_report import read_reports
 from bookkeeper.bookie.storage import engines, log_reader
 from bookkeeper.bookie.storage.entry_log import format as fmt
 from bookkeeper.bookie.storage.gc import collector as garbage
@@ -21,6 +20,7 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks.disks import disk_full
 from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.errors import FatalBookieError
+from bookkeeper.metadata.bookie_records import BookieRecords
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import rocks
 from bookkeeper.runtime.real import RealRuntime
@@ -170,7 +170,9 @@ async def test_a_full_journal_disk_allows_restarts_and_fences_and_doctor_names_i
     async with running_bookie(tmp_path, runtime) as bookie:
 
         async def finding():
-            return disk_full(Snapshot(disks=await read_reports(bookie.metadata, [bookie.bookie_id], runtime.wall_ms())))
+            return disk_full(
+                Snapshot(disks=await BookieRecords(bookie.metadata).disks([bookie.bookie_id], runtime.wall_ms()))
+            )
 
         async def cleared():
             return await finding() is None

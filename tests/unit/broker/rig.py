@@ -87,7 +87,7 @@ class Rig:
         """Add node 9 as that release registers it, and return its membership."""
         more = {"0.2.0": b"", "0.3.0": b', "level": 1, "acls": true'}[release]
         data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}%s}' % more
-        member = await self.ns.context.tree.enter(
+        member = await self.ns.context.tree.create_ephemeral(
             f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data
         )
         await asyncio.sleep(1)

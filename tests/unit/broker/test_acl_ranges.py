@@ -101,6 +101,6 @@ async def test_ranges_are_refused_while_a_broker_would_ignore_them(k):
     with pytest.raises(OldBrokerError, match="upgrade or stop k9:9092"):
         await Acls(k.ns).add([ranged])
     assert (await Acls(k.ns).read(), await format_version(k)) == ({plain}, 1)
-    await old.leave()
+    await old.release()
     assert await create(k, ranged) == [Code.NONE]
     assert [await readable(k, host, "t") for host in ("10.0.0.1", "11.0.0.1")] == [[], ["t"]]

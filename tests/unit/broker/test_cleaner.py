@@ -162,7 +162,7 @@ async def test_no_topic_compacts_while_an_old_broker_is_registered(k):
     await k.create("created", **EAGER), await k.create("altered"), await k.configure("altered", **EAGER)
     with pytest.raises(OldBrokerError):
         await k.topics.enable_compaction(await k.topics.list())
-    await old.leave()
+    await old.release()
     await k.topics.create("checked", 1, {"cleanup.policy": "compact"}, dry_run=True)
     assert ([topic.awaits_compaction for topic in await k.topics.list()], await is_fenced(k)) == ([True, True], False)
 

@@ -18,7 +18,7 @@ async def test_the_fence_waits_for_old_brokers_and_does_not_affect_new_ones(k):
     with pytest.raises(OldBrokerError, match="upgrade or stop k9:9092"):
         await exclude_old_brokers(k.ns, "compaction")
     assert not await is_fenced(k)
-    await old.leave()
+    await old.release()
     for _ in range(2):
         await exclude_old_brokers(k.ns, "compaction")
         await k.restart()

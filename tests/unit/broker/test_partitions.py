@@ -460,7 +460,7 @@ async def test_large_records_are_stored_up_to_the_limit_that_all_brokers_can_rea
     await k.create(max_message_bytes=9_000_000)
     largest, old = bytes(LARGEST_RECORD - 12), await k.register_old_broker()
     assert await k.send(bytes(1 << 20)) == "MESSAGE_TOO_LARGE"
-    await old.leave()
+    await old.release()
     await asyncio.sleep(1)
     assert [await k.send(b"a", value, b"z") for value in (largest + b"x", largest)] == ["MESSAGE_TOO_LARGE", 0]
     await k.restart()

@@ -307,7 +307,7 @@ async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(
     await k.create(remote_log_copy_disable="false")
     assert [await alter(k, 0, name, value) for value in ("FALSE", "true")] == [Code.NONE, Code.INVALID_CONFIG]
     assert ((await k.topics.get("t")).configs, (await configs_of(k))[name]) == ({}, "false")
-    await old.leave()
+    await old.release()
     assert (await alter(k, 0, name, "true"), (await configs_of(k))[name]) == (Code.NONE, "true")
     assert (await alter(k, 1, name), (await k.topics.get("t")).configs) == (Code.NONE, {})
 
@@ -327,7 +327,7 @@ async def test_configurations_of_kafka_4_4_are_stored_once_all_brokers_know_them
     await k.create(**{name: default}, remote_log_copy_disable="true")
     assert [await alter(k, 0, name, value) for value in (default, other)] == [Code.NONE, Code.INVALID_CONFIG]
     assert (await k.topics.get("t")).configs == {"remote.log.copy.disable": "true"}
-    await old.leave()
+    await old.release()
     assert [await alter(k, 0, name, value) for value in (other, invalid)] == [Code.NONE, Code.INVALID_CONFIG]
     assert (await configs_of(k))[name] == other
     await alter(k, 1, name)

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 
 from bookkeeper import BookieGroups
 from bookkeeper.autorecovery.daemon import connected
-from bookkeeper.bookie.node.disk_report import DiskReport
 from bookkeeper.bookie.node.health import Health
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.app import app
@@ -27,6 +26,7 @@ from bookkeeper.doctor.replicas import replicas_left
 from bookkeeper.doctor.snapshot import EXAMPLES, LedgerStats, LedgerTally, Probe, Snapshot, Thresholds
 from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.api import Versioned
+from bookkeeper.metadata.bookie_records import DiskReport
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.rebalance_status import RebalanceStatus
 from bookkeeper.metadata.restores import Hold, HoldStatus

@@ -157,7 +157,7 @@ async def test_a_transaction_beyond_128_operations_notices_every_concurrent_chan
     driver, other = await store.open(), await store.open()
     await driver.tree.commit([Create("/old"), Create("/new"), Create("/locks")])
     old = await driver.tree.commit([Create(f"/old/{n}") for n in range(140)])
-    lock = await other.tree.enter("/locks", lambda _: "lock")
+    lock = await other.tree.create_ephemeral("/locks", lambda _: "lock")
     intercept(driver, lambda _: change(other))
     moves = [Create(f"/new/{n}") for n in range(140)] + [Delete(path, version) for path, version in old.items()]
     with pytest.raises(error):
@@ -182,7 +182,7 @@ async def test_a_publish_of_200_segments_is_one_revision(store):
         await namespace.publish_segments({"a": drafts}, PublishKey("sink", 1), staging=staging)
     directory = "/streams/a/<default>/ledgers"
     segments = await tree.get_many([f"{directory}/{name}" for name in (await tree.children(directory)).names])
-    assert [segment.stamp for segment in segments] == [segments[0].stamp] * 200
+    assert [segment.write_id for segment in segments] == [segments[0].write_id] * 200
 
 
 @pytest.mark.long
@@ -238,7 +238,7 @@ async def test_an_expired_lease_fails_only_the_call_that_needs_it(store):
     driver = await store.open()
     await driver.tree.make("/locks")
     intercept(driver, lambda _: store.expire(driver))
-    entering = asyncio.create_task(driver.tree.enter("/locks", lambda _: "lock"))
+    entering = asyncio.create_task(driver.tree.create_ephemeral("/locks", lambda _: "lock"))
     await asyncio.sleep(0)
     await asyncio.create_task(driver.ledgers.create(1, ledger(1)))
     with pytest.raises(SessionLost):

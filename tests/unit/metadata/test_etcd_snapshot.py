@@ -2,15 +2,15 @@
 
 from bookkeeper.metadata.etcd.keys import Keys
 from bookkeeper.metadata.etcd.transaction import Scan, Snapshot, SnapshotTransaction, Value
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 
 
 def test_a_listing_without_leases_keeps_the_lease_of_an_earlier_read():
     layout = Keys("/ledgers")
-    key = layout.encode(Topic.TREE, "lock")
+    key = layout.encode(Table.TREE, "lock")
     listing = Scan(found=[(key, Value(b"", 5, 0))], complete=True)
-    snapshot = Snapshot({}, 9, {key: Value(b"", 5, 77)}, scans={(layout.span(Topic.TREE), True): listing})
+    snapshot = Snapshot({}, 9, {key: Value(b"", 5, 77)}, scans={(layout.span(Table.TREE), True): listing})
     tx = SnapshotTransaction(layout, snapshot, {})
-    tx.get(Topic.TREE, "lock")
-    assert tx.keys(Topic.TREE) == ["lock"]
+    tx.get(Table.TREE, "lock")
+    assert tx.keys(Table.TREE) == ["lock"]
     assert tx.reads[key].lease == 77

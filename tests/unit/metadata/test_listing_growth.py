@@ -5,7 +5,7 @@ from bisect import bisect_left
 import pytest
 
 from bookkeeper.metadata.etcd.messages import TXN
-from bookkeeper.metadata.records.store import Topic
+from bookkeeper.metadata.records.store import Table
 from tests.support.etcd import connection_of
 
 from .test_etcd import listed, store  # noqa: F401
@@ -26,7 +26,7 @@ async def test_etcd_visits_each_key_a_few_times_per_listing(store, layout, count
     driver = await store.open()
     records, connection, ids = driver._link.store, connection_of(driver), sorted(LAYOUTS[layout](count))
     records.page_size = 20
-    keys = [records.layout.encode(Topic.LEDGERS, str(each)) for each in ids]
+    keys = [records.layout.encode(Table.LEDGERS, str(each)) for each in ids]
     for start in range(0, count, 100):
         await connection.call(TXN, {"success": [{"put": {"key": key}} for key in keys[start : start + 100]]})
     read, visits = records.read, []

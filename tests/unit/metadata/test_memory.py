@@ -12,7 +12,7 @@ from bookkeeper.metadata import update_ledger
 from bookkeeper.metadata.api import BookieServiceInfo, Mode, Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from bookkeeper.metadata.records.store import PERMANENT, Topic, Transaction
+from bookkeeper.metadata.records.store import PERMANENT, Table, Transaction
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.metadata_stores import ledger
@@ -84,29 +84,29 @@ async def test_a_cookie_whose_outcome_is_unknown_is_not_tried_again() -> None:
 
 async def test_a_transaction_that_raises_changes_nothing() -> None:
     store = MemoryStore(RealRuntime())
-    version = store.transact(lambda tx: tx.put(Topic.CLUSTER, "k", b"old"))
+    version = store.transact(lambda tx: tx.put(Table.CLUSTER, "k", b"old"))
 
     def fail(tx: Transaction) -> None:
-        tx.put(Topic.CLUSTER, "k", b"new")
-        tx.delete(Topic.CLUSTER, "k")
-        tx.put(Topic.CLUSTER, "other", b"new")
+        tx.put(Table.CLUSTER, "k", b"new")
+        tx.delete(Table.CLUSTER, "k")
+        tx.put(Table.CLUSTER, "other", b"new")
         raise VersionConflict("no")
 
     with pytest.raises(VersionConflict):
         store.transact(fail)
-    assert [(r.key, r.data, r.version) for r in store.records(Topic.CLUSTER).values()] == [("k", b"old", version)]
-    assert store.transact(lambda tx: tx.revision(Topic.CLUSTER)) == version
+    assert [(r.key, r.data, r.version) for r in store.records(Table.CLUSTER).values()] == [("k", b"old", version)]
+    assert store.transact(lambda tx: tx.revision(Table.CLUSTER)) == version
 
 
 async def test_ended_sessions_own_nothing() -> None:
     store = MemoryStore(RealRuntime())
     session = store.start_session(60)
-    store.transact(lambda tx: tx.put(Topic.LOCKS, "k", b"", session=session))
-    store.transact(lambda tx: tx.put(Topic.LOCKS, "l", b"", session=PERMANENT))
+    store.transact(lambda tx: tx.put(Table.LOCKS, "k", b"", session=session))
+    store.transact(lambda tx: tx.put(Table.LOCKS, "l", b"", session=PERMANENT))
     store.expire(session)
-    assert list(store.records(Topic.LOCKS)) == ["l"]
+    assert list(store.records(Table.LOCKS)) == ["l"]
     with pytest.raises(SessionLost):
-        store.transact(lambda tx: tx.put(Topic.LOCKS, "k", b"", session=session))
+        store.transact(lambda tx: tx.put(Table.LOCKS, "k", b"", session=session))
     assert not store.renew_session(session, 60)
 
 

@@ -25,7 +25,7 @@ from bookkeeper.errors import (
     SessionLost,
 )
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, LedgerLayout, Mode
-from bookkeeper.metadata.records.store import Topic, Transaction
+from bookkeeper.metadata.records.store import Table, Transaction
 from bookkeeper.metadata.sqlite import MAX_BATCH, SqliteDriver, SqliteStore
 from bookkeeper.metadata.sqlite_file import LARGEST_RECORD, Call, SqliteFile
 from bookkeeper.metadata.uri import parse_service_uri
@@ -119,7 +119,7 @@ async def test_a_reboot_ends_all_sessions(drivers: Drivers) -> None:
     after.on_changes = lambda _: None
     await after.open()
     try:
-        assert await after.run("look", lambda tx: tx.keys(Topic.AVAILABLE), write=False) == []
+        assert await after.run("look", lambda tx: tx.keys(Table.AVAILABLE), write=False) == []
     finally:
         await after.close()
 
@@ -248,32 +248,32 @@ def test_a_file_in_use_for_too_long_did_not_take_the_change(tmp_path: Path) -> N
     with sqlite3.connect(tmp_path / "m.db", isolation_level=None) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(ServiceUnavailable) as raised:
-            run(mine, lambda tx: tx.put(Topic.CLUSTER, "k", b""), write=True)
+            run(mine, lambda tx: tx.put(Table.CLUSTER, "k", b""), write=True)
         assert not raised.value.maybe_applied
-        run(mine, lambda tx: tx.get(Topic.CLUSTER, "k"), write=False)
+        run(mine, lambda tx: tx.get(Table.CLUSTER, "k"), write=False)
         other.execute("ROLLBACK")
     other.close()
-    run(mine, lambda tx: tx.put(Topic.CLUSTER, "k", b""), write=True)
+    run(mine, lambda tx: tx.put(Table.CLUSTER, "k", b""), write=True)
     mine.close()
 
 
 def test_a_transaction_that_raises_changes_nothing(tmp_path: Path) -> None:
     mine = file(tmp_path / "m.db")
     mine.open(busy_timeout_ms=10, create=True)
-    version = run(mine, lambda tx: tx.put(Topic.CLUSTER, "k", b"old"), write=True)
+    version = run(mine, lambda tx: tx.put(Table.CLUSTER, "k", b"old"), write=True)
 
     def fail(tx: Transaction) -> None:
-        tx.put(Topic.CLUSTER, "k", b"new")
-        tx.put(Topic.CLUSTER, "other", b"new")
+        tx.put(Table.CLUSTER, "k", b"new")
+        tx.put(Table.CLUSTER, "other", b"new")
         raise SessionLost("no")
 
     with pytest.raises(SessionLost):
         run(mine, fail, write=True)
-    record = run(mine, lambda tx: tx.get(Topic.CLUSTER, "k"), write=False)
+    record = run(mine, lambda tx: tx.get(Table.CLUSTER, "k"), write=False)
     assert record is not None
     assert (record.data, record.version) == (b"old", version)
-    assert run(mine, lambda tx: tx.keys(Topic.CLUSTER), write=False) == ["k"]
-    assert run(mine, lambda tx: tx.revision(Topic.CLUSTER), write=False) == version
+    assert run(mine, lambda tx: tx.keys(Table.CLUSTER), write=False) == ["k"]
+    assert run(mine, lambda tx: tx.revision(Table.CLUSTER), write=False) == version
     mine.close()
 
 
@@ -283,8 +283,8 @@ def test_of_transactions_that_run_together_one_that_raises_leaves_nothing(tmp_pa
 
     def put(key: str, error: Exception | None = None) -> Call[int]:
         def transaction(tx: Transaction) -> int:
-            assert tx.get(Topic.CLUSTER, key) is None
-            version = tx.put(Topic.CLUSTER, key, b"")
+            assert tx.get(Table.CLUSTER, key) is None
+            version = tx.put(Table.CLUSTER, key, b"")
             if error is not None:
                 raise error
             return version
@@ -292,17 +292,17 @@ def test_of_transactions_that_run_together_one_that_raises_leaves_nothing(tmp_pa
         return Call(transaction)
 
     def too_large(tx: Transaction) -> int:
-        return tx.put(Topic.CLUSTER, "large", bytes(LARGEST_RECORD + 1))
+        return tx.put(Table.CLUSTER, "large", bytes(LARGEST_RECORD + 1))
 
     calls = [put("a"), put("b", SessionLost("no")), Call(too_large), put("c"), put("a")]
     mine.run(calls, write=True)
     assert [type(call.error) for call in calls] == [type(None), SessionLost, RecordTooLarge, type(None), AssertionError]
     assert calls[0].outcome() < calls[3].outcome()
-    assert mine.take_changes() == [(Topic.CLUSTER, "a"), (Topic.CLUSTER, "c")]
+    assert mine.take_changes() == [(Table.CLUSTER, "a"), (Table.CLUSTER, "c")]
     mine.close()
     after = file(tmp_path / "m.db")
     after.open(busy_timeout_ms=10, create=False)
-    assert run(after, lambda tx: tx.keys(Topic.CLUSTER), write=False) == ["a", "c"]
+    assert run(after, lambda tx: tx.keys(Table.CLUSTER), write=False) == ["a", "c"]
     after.close()
 
 
@@ -311,7 +311,7 @@ def test_transactions_that_cannot_be_committed_have_each_an_error_of_its_own(tmp
     mine.open(busy_timeout_ms=10, create=True)
     with sqlite3.connect(tmp_path / "m.db", isolation_level=None) as other:
         other.execute("BEGIN IMMEDIATE")
-        calls = [Call(lambda tx: tx.put(Topic.CLUSTER, "k", b"")) for _ in range(3)]
+        calls = [Call(lambda tx: tx.put(Table.CLUSTER, "k", b"")) for _ in range(3)]
         mine.run(calls, write=True)
         assert len({id(call.error) for call in calls}) == 3
         for call in calls:
@@ -319,7 +319,7 @@ def test_transactions_that_cannot_be_committed_have_each_an_error_of_its_own(tmp
                 call.outcome()
         other.execute("ROLLBACK")
     other.close()
-    assert run(mine, lambda tx: tx.keys(Topic.CLUSTER), write=False) == []
+    assert run(mine, lambda tx: tx.keys(Table.CLUSTER), write=False) == []
     mine.close()
 
 
@@ -357,17 +357,17 @@ def test_a_session_ends_at_its_deadline_though_its_process_lives(tmp_path: Path)
     mine.open(busy_timeout_ms=10, create=True)
     other.open(busy_timeout_ms=10, create=True)
     session = mine.start_session(1000)
-    run(mine, lambda tx: tx.put(Topic.LOCKS, "k", b"", session=session), write=True)
+    run(mine, lambda tx: tx.put(Table.LOCKS, "k", b"", session=session), write=True)
     now = 900
     assert mine.renew_session(session, 1000)
     now = 1900
-    assert run(other, lambda tx: tx.keys(Topic.LOCKS), write=False) == ["k"]
+    assert run(other, lambda tx: tx.keys(Table.LOCKS), write=False) == ["k"]
     assert other.take_changes() == []
     now = 1901
-    assert run(other, lambda tx: tx.keys(Topic.LOCKS), write=False) == []
-    assert other.take_changes() == [(Topic.LOCKS, "k")]
+    assert run(other, lambda tx: tx.keys(Table.LOCKS), write=False) == []
+    assert other.take_changes() == [(Table.LOCKS, "k")]
     with pytest.raises(SessionLost):
-        run(mine, lambda tx: tx.put(Topic.LOCKS, "k", b"", session=session), write=True)
+        run(mine, lambda tx: tx.put(Table.LOCKS, "k", b"", session=session), write=True)
     assert not mine.renew_session(session, 1000)
     mine.close()
     other.close()

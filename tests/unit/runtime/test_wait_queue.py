@@ -165,7 +165,7 @@ class Store:
     async def take(self, number: int, wanted: int, takes: bool) -> None:
         self.order.append(number)
         await self.line.wait(wanted)
-        assert self.line.in_turn
+        assert self.line.is_running
         assert self.pieces >= wanted, "who has its turn has what it waited for"
         self.entered.append(number)
         if takes:
@@ -232,7 +232,7 @@ async def test_one_by_one_a_turn_that_takes_nothing_goes_to_the_next() -> None:
     tasks = [asyncio.ensure_future(store.take(number, 1, number == 2)) for number in range(4)]
     await settle()
     assert store.line.busy
-    assert not store.line.in_turn
+    assert not store.line.is_running
     store.bring(1)
     await asyncio.gather(*tasks[:3])
     await settle()
@@ -240,7 +240,7 @@ async def test_one_by_one_a_turn_that_takes_nothing_goes_to_the_next() -> None:
     store.bring(1)
     await tasks[3]
     await settle()
-    assert not store.line.in_turn
+    assert not store.line.is_running
     assert not store.line.busy
 
 

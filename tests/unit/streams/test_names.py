@@ -203,5 +203,5 @@ def test_transaction_limits_are_inclusive(
 ) -> None:
     limits = TransactionLimits(count, size, 50)
     cost = sum(50 + 2 + len(getattr(change, "data", b"")) for change in changes)
-    assert limits.hold(changes) == (len(changes) <= count and cost <= size)
-    assert TransactionLimits().hold(changes)
+    assert limits.fits(changes) == (len(changes) <= count and cost <= size)
+    assert TransactionLimits().fits(changes)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper import EARLIEST, LATEST, Position, StalePositionError, TruncatedError
-from bookkeeper.metadata.records.store import PERMANENT, Topic
+from bookkeeper.metadata.records.store import PERMANENT, Table
 from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.streams.dlsn import position_text
 from bookkeeper.streams.formats.segment import TAGGED, encode_segment
@@ -38,14 +38,14 @@ async def read(ns, start=EARLIEST, **options):
 
 
 def backup(bookies):
-    return [record for record in bookies.driver.store.records(Topic.TREE).values() if record.session == PERMANENT]
+    return [record for record in bookies.driver.store.records(Table.TREE).values() if record.session == PERMANENT]
 
 
 async def restore(bookies, records):
     def replace(tx):
-        tx.clear(Topic.TREE)
+        tx.clear(Table.TREE)
         for record in records:
-            tx.put(Topic.TREE, record.key, record.data)
+            tx.put(Table.TREE, record.key, record.data)
 
     bookies.driver.store.transact(replace)
     await bookies.driver.restores.skip_ids(0)
@@ -193,10 +193,10 @@ async def test_dropping_a_segment_does_not_make_its_readers_skip(ns):
 async def test_a_restored_segment_whose_entries_are_gone_does_not_make_its_subscriber_skip(ns, bookies):
     writer = await ns.open_writer("a", create=True)
     await ns.subscriptions("a").commit("s", (await writer.append_batch([b"a", b"b"])).last.next())
-    ledgers = list(bookies.driver.store.records(Topic.LEDGERS).values())
+    ledgers = list(bookies.driver.store.records(Table.LEDGERS).values())
     await writer.abort()
     for record in ledgers:  # open again, as in the backup
-        bookies.driver.store.transact(lambda tx, record=record: tx.put(Topic.LEDGERS, record.key, record.data))
+        bookies.driver.store.transact(lambda tx, record=record: tx.put(Table.LEDGERS, record.key, record.data))
     await bookies.driver.restores.skip_ids(0)
     for bookie in bookies.bookies:
         bookie.ledgers.clear()

@@ -11,7 +11,7 @@ import pytest
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import BackpressureError, ClientClosedError, LedgerClosedError
 from bookkeeper.runtime.loop_thread import LoopEnded, LoopThread
-from bookkeeper.sync.appends import TURN_ENTRIES, AppendQueue, Post, chunks
+from bookkeeper.sync.appends import ENTRIES_PER_ITERATION, AppendQueue, Post, chunks
 from bookkeeper.sync.blocking import Deadline
 from tests.support.waiting import loop_turns
 
@@ -77,14 +77,14 @@ def queue_of(writer: FakeWriter, thread: Here | None = None, *, ordered: bool = 
 async def test_draining_the_queue_does_not_starve_the_loop() -> None:
     writer = FakeWriter()
     queue = queue_of(writer)
-    for _ in range(10 * TURN_ENTRIES):
+    for _ in range(10 * ENTRIES_PER_ITERATION):
         queue.post(Post(b""))
     seen = []
-    while len(writer.taken) < 10 * TURN_ENTRIES:
+    while len(writer.taken) < 10 * ENTRIES_PER_ITERATION:
         queue.post(Post(b""))  # somebody posts all the time
         await asyncio.sleep(0)
         seen.append(len(writer.taken))
-    assert max(after - before for before, after in zip([0, *seen], seen, strict=False)) <= TURN_ENTRIES
+    assert max(after - before for before, after in zip([0, *seen], seen, strict=False)) <= ENTRIES_PER_ITERATION
 
 
 async def test_accepted_appends_are_never_refused_for_capacity() -> None:

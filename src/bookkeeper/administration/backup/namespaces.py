@@ -11,8 +11,8 @@ own (`stream_copy`), and the other nodes are read in an order that makes any com
 4. Counters and other shared nodes come last, so they are at least as new as every stream.
 
 A restore rewrites what depends on the store: the address in the binding (the record that links a namespace to its
-cluster), and the creation stamp of a stream in the names of its retention and offload records. The binding is written
-last, so a bound namespace is always complete.
+cluster), and the id of a stream in the names of its retention and offload records. The binding is written last, so a
+bound namespace is always complete.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ ROUNDS = 5
 
 _CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
 _CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.offload/[^/]+)/[^/]+)$")
-_STAMPED = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<stamp>\d+)(?=/|$)")
+_NAMED_BY_ID = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
 
 
 def is_bound(node: Node | None) -> bool:
@@ -121,7 +121,7 @@ async def read_namespace(tree: RecordTree, path: str, on_open: OnOpen | None = N
     for each in list(nodes):
         while len(each := parent_of(each)) > len(path) and each not in nodes:
             nodes[each] = Node(b"", 0, 0)
-    return [TreeNode(namespace=path, path=p, stamp=nodes[p].stamp, data=nodes[p].data) for p in sorted(nodes)]
+    return [TreeNode(namespace=path, path=p, stamp=nodes[p].write_id, data=nodes[p].data) for p in sorted(nodes)]
 
 
 class _NamespaceCopy:
@@ -268,7 +268,7 @@ class _NamespaceCopy:
         """Read the nodes that concern no single stream, and those that deleted streams have left behind."""
         taken = {self._topics, self._sinks}
         for root, stream in self._streams.items():
-            paths, life = stream.paths, stream.nodes[root].stamp
+            paths, life = stream.paths, stream.nodes[root].write_id
             taken |= {paths.truncation(life), paths.offload(life), settings_path(self._path, paths.name)}
 
         def wanted(path: str) -> bool:
@@ -293,17 +293,17 @@ async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str)
     """Create a namespace from its backup, bound to the cluster at `uri`. May be repeated after an interruption."""
     binding, *rest = nodes
     await tree.make(binding.path)
-    await _create_all(tree, {node.path: node.data for node in rest if not _STAMPED.match(node.path)})
+    await _create_all(tree, {node.path: node.data for node in rest if not _NAMED_BY_ID.match(node.path)})
     roots = [node for node in rest if _is_stream(node.path)]
     created = await tree.get_many([root.path for root in roots])
-    stamps = {(old.path, old.stamp): new.stamp for old, new in zip(roots, created, strict=True) if new is not None}
+    new_ids = {(old.path, old.stamp): new.write_id for old, new in zip(roots, created, strict=True) if new is not None}
     renamed = {}
     for node in rest:
-        if match := _STAMPED.match(node.path):
-            stamp = stamps.get((f"{match['home']}/{unquote(match['stream'])}/{IDENTIFIER}", int(match["stamp"])))
-            # Records of a deleted stream get a leading zero, so that they never match a stamp of the new store.
-            name = f"0{match['stamp']}" if stamp is None or match["stamp"].startswith("0") else stamp
-            renamed[f"{node.path[: match.start('stamp')]}{name}{node.path[match.end() :]}"] = node.data
+        if match := _NAMED_BY_ID.match(node.path):
+            new_id = new_ids.get((f"{match['home']}/{unquote(match['stream'])}/{IDENTIFIER}", int(match["id"])))
+            # Records of a deleted stream get a leading zero, so that they never match an id in the new store.
+            name = f"0{match['id']}" if new_id is None or match["id"].startswith("0") else new_id
+            renamed[f"{node.path[: match.start('id')]}{name}{node.path[match.end() :]}"] = node.data
     await _create_all(tree, renamed)
     await tree.write(binding.path, rebound(binding.data, uri))
 

@@ -86,9 +86,9 @@ class StreamCopy:
         leaves = {paths.segments, paths.subscribers, paths.lock, paths.read_lock}
         leaves |= {paths.max_txid, paths.version, paths.allocation, paths.topic, paths.reused}
         below = await self._below([path for path in own if path not in leaves])
-        index = paths.offload(root.stamp)
+        index = paths.offload(root.write_id)
         outside = await read_nodes(
-            tree, [paths.truncation(root.stamp), settings_path(paths.namespace, paths.name), index]
+            tree, [paths.truncation(root.write_id), settings_path(paths.namespace, paths.name), index]
         )
         if index in outside:
             outside |= await self._cached(await child_paths(tree, index))

@@ -9,11 +9,11 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from ...bookie.node.health import read_health
-from ...bookie.repair.status import refilling_bookies
 from ...client.client import BookKeeper
 from ...client.placement.usage import capacities, replica_sizes
 from ...errors import CorruptMetadata, NoSuchBookie
 from ...metadata.api import BookieServiceInfo, MetadataDriver, Mode
+from ...metadata.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
 from ...types import BookieId, LedgerState, Quorums
@@ -83,7 +83,7 @@ async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: fl
     `max_usage` is the fraction of a disk that moves may fill.
     """
     space = {bookie: info for bookie, info in (await client.bookie_info()).items() if info.total > 0}
-    writable, refilling = (await driver.discovery.list(Mode.WRITABLE)).value, await refilling_bookies(driver)
+    writable, refilling = (await driver.discovery.list(Mode.WRITABLE)).value, await BookieRecords(driver).refilling()
     stuck = {bookie for bookie, health in (await read_health(driver, refilling)).items() if health.unrestored_count}
     services: dict[BookieId, BookieServiceInfo] = {}
     for bookie in space:

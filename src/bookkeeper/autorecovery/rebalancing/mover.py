@@ -64,7 +64,7 @@ class PlannedMoves:
         record, last_confirmed = await self._repair.read(ledger_id)
         placement = self._client.context.placement
         marked = await self._driver.underreplication.info(ledger_id) is not None
-        if marked or bookies_of(record) - await self._repair.standing.available():
+        if marked or bookies_of(record) - await self._repair.bookie_cache.available():
             raise SupersededError("it needs repair")
         fragments = {fragment.first: fragment for fragment in fragments_of(record, last_confirmed) if fragment.settled}
         ensembles: dict[Fragment, list[BookieId]] = {}

@@ -19,7 +19,7 @@ from ...errors import BKError, BookieNotFoundError, BookKeeperError, IllegalOpEr
 from ...metadata.api import MetadataDriver
 from ...metadata.rebalance_status import RebalanceStatus, status_path
 from ...metadata.restores import RestoreRecords
-from ...metadata.tree import Member
+from ...metadata.tree import EphemeralNode
 from ...runtime import TaskScope, guarded
 from ...types import BookieId
 from ..daemon import repair_with
@@ -77,7 +77,7 @@ class Rebalancer:
         self._throttle = Throttle(runtime, driver, goal.rate)
         self._repair = repair_with(runtime, config, driver, client, pace=self._throttle)
         self._mover = PlannedMoves(driver, client, self._repair, self._throttle)
-        self._member: Member | None = None
+        self._run_lock: EphemeralNode | None = None
         self._moving: dict[int, asyncio.Task[None]] = {}
         self._attempts: Counter[int] = Counter()
         self._failed_targets: dict[int, set[BookieId]] = {}
@@ -122,9 +122,9 @@ class Rebalancer:
             return plan
         finally:
             await self._tasks.close()
-            if self._member is not None:
+            if self._run_lock is not None:
                 with suppress(MetadataError):  # it ends with the session
-                    await self._member.leave()
+                    await self._run_lock.release()
 
     async def _passes(self, planned: Callable[[Plan], None] | None) -> Plan:
         passes = idle = 0
@@ -166,32 +166,34 @@ class Rebalancer:
 
     async def _lock(self) -> None:
         """Take the cluster's rebalancing lock, waiting long enough for a killed holder's session to expire."""
-        if self._member is not None and not self._member.lost.is_set():
+        if self._run_lock is not None and not self._run_lock.lost.is_set():
             return
         tree, path = self._driver.tree, await status_path(self._driver)
         await tree.make(path)
-        member = self._member = await tree.enter(path, lambda session: f"run-{session:x}-", self.status.host.encode())
+        lock = self._run_lock = await tree.create_ephemeral(
+            path, lambda session: f"run-{session:x}-", self.status.host.encode()
+        )
         deadline = self._runtime.now() + 2 * self._config.zkTimeout / 1000
         try:
-            while (first := await self._first_member(path)) != member.path:
+            while (first := await self._lock_holder(path)) != lock.path:
                 if self._runtime.now() >= deadline:
                     node = await tree.get(first)
                     host = node.data.decode(errors="replace") if node else "another host"
                     raise IllegalOpError(f"the cluster is already being rebalanced from {host}; wait, or stop that run")
                 await asyncio.sleep(POLL_SECONDS / 4)
         except BaseException:
-            self._member = None
+            self._run_lock = None
             with suppress(MetadataError):
-                await member.leave()
+                await lock.release()
             raise
 
-    async def _first_member(self, path: str) -> str:
+    async def _lock_holder(self, path: str) -> str:
         listing = await self._driver.tree.children(path, fresh=True)
         return f"{path}/{min(listing.names if listing else (), key=lambda name: name[-10:], default='none')}"
 
     async def _execute(self, plan: Plan, deadline: float) -> bool:
         """Execute the moves of one plan, and return whether the deadline cut it short."""
-        assert self._member is not None
+        assert self._run_lock is not None
         self._expected_bytes, self._failures_in_a_row = self._copied_bytes() + plan.size, 0
         slots, late = asyncio.Semaphore(self._config.rwLedgersAtOnce), False
         for ledger_id, moves in plan.moves.items():
@@ -200,7 +202,7 @@ class Rebalancer:
             while len(self._moving) >= MAX_LOCKS:
                 await asyncio.wait(self._moving.values(), return_when=asyncio.FIRST_COMPLETED)
             late = self._runtime.now() >= deadline
-            if late or self._member.lost.is_set() or self._failures_in_a_row >= MAX_FAILURES_IN_A_ROW:
+            if late or self._run_lock.lost.is_set() or self._failures_in_a_row >= MAX_FAILURES_IN_A_ROW:
                 break
             self._start(ledger_id, moves, slots)
         while self._moving:
@@ -253,7 +255,7 @@ class Rebalancer:
     async def _report(self, progress: Callable[[RebalanceStatus], None]) -> None:
         due = self._runtime.now()
         while True:
-            if self._runtime.now() >= due and self._member is not None:
+            if self._runtime.now() >= due and self._run_lock is not None:
                 due = self._runtime.now() + STATUS_SECONDS
                 with suppress(MetadataError):
                     await self._publish()

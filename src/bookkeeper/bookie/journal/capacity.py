@@ -37,7 +37,7 @@ class Capacity:
 
         Always true for a task that has just returned from `wait`, until it awaits again.
         """
-        return (self._waiters.in_turn or not self._waiters.busy) and self._fits(size)
+        return (self._waiters.is_running or not self._waiters.busy) and self._fits(size)
 
     def _fits(self, size: int) -> bool:
         used = self.bytes

@@ -9,12 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Collection
 
 from ...errors import MetadataError
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords
-from ...metadata.bookie_records import DiskReport as DiskReport
+from ...metadata.bookie_records import BookieRecords, DiskReport
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import JOURNAL_RESERVE, JOURNAL_SUFFIX, RESERVED_SPACE, current, log_ids
@@ -28,18 +26,6 @@ REFRESH_SECONDS = 60.0
 
 ENTRY_LOGS, JOURNALS, INDEXES, RESERVED, OTHER = "entry logs", "journals", "indexes", "reserved", "other files"
 OLD_FILES = "files from before a disk failure"
-
-
-async def read_reports(
-    driver: MetadataDriver, bookies: Collection[BookieId], now_ms: int
-) -> dict[BookieId, list[DiskReport]]:
-    return await BookieRecords(driver).disks(bookies, now_ms)
-
-
-async def read_waiting(
-    driver: MetadataDriver, bookies: Collection[BookieId], now_ms: int
-) -> dict[BookieId, dict[str, str]]:
-    return await BookieRecords(driver).waiting(bookies, now_ms)
 
 
 async def publish_reports(runtime: Runtime, driver: MetadataDriver, bookie_id: BookieId, disks: DiskMonitor) -> None:

@@ -12,6 +12,7 @@ from posixpath import basename, dirname
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, InvalidCookieError
 from ...metadata.api import MetadataDriver, Versioned
+from ...metadata.bookie_records import BookieRecords
 from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
@@ -20,7 +21,6 @@ from ..node import copying, dirty, old_files, substitutes
 from ..node.copying import Progress
 from ..node.directories import Directories
 from ..node.failures import find_failed
-from ..repair.status import refilling_bookies
 
 
 async def restore_disk(
@@ -91,7 +91,7 @@ async def remove_disk(
         raise ConfigurationError(f"{root} holds {held}: restore or remove that directory first")
     _check_owner(files, root, stored.value)
     # While entries are lost, an unfinished copy of an earlier disk may be the only one that has them.
-    if bookie_id not in await refilling_bookies(driver):
+    if bookie_id not in await BookieRecords(driver).refilling():
         _delete_unfinished(files, stored.value, root)
     path = substitutes.new_path(files, config, root, {root, *in_use}, "is to be removed")
     substitutes.create(files, path)

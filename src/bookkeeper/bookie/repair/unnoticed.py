@@ -35,7 +35,7 @@ POLL_SECONDS = 50.0
 INTERVAL_SECONDS = 86400.0
 LEDGERS_PER_SECOND = 1000
 ENTRIES_PER_SECOND = 50_000
-ENTRIES_IN_A_TURN = 1000
+ENTRIES_PER_ITERATION = 1000
 
 
 class UnnoticedGaps:
@@ -105,7 +105,7 @@ class UnnoticedGaps:
         while first < end:
             indexed, after = await self._storage.indexed_entries(record.ledger_id, first)
             expected = assignment.assigned(record, self._own, first, after or end)
-            while part := list(islice(expected, ENTRIES_IN_A_TURN)):
+            while part := list(islice(expected, ENTRIES_PER_ITERATION)):
                 await self._entry_pace.take(len(part))
                 if await self._lacks_any(record, [each for each in part if each not in indexed]):
                     return True

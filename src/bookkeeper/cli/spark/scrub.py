@@ -73,7 +73,7 @@ def scrub(
     Repair with --repair, or later with `bookkeeper spark mend`. With --state, a rerun resumes an interrupted scrub.
     Exits with 3 if a problem remains.
     """
-    mended = None
+    repaired = None
     with cli_errors(), storage(job.conf):
         work = part.planned(job)
         plan = work.plan
@@ -91,13 +91,13 @@ def scrub(
             report = run(spark, work.options, work=work, on_progress=on_progress)
             write_rows(report.rows, output)
             if repair and not report.clean:
-                mended = mend(spark, work.options, report.rows, rate=rate, on_progress=on_progress)
+                repaired = mend(spark, work.options, report.rows, rate=rate, on_progress=on_progress)
     if job.as_json:
-        print_json(report.as_dict() | ({"repair": mended.as_dict()} if mended else {}))
+        print_json(report.as_dict() | ({"repair": repaired.as_dict()} if repaired else {}))
     else:
         _show(report)
-        show_repair(mended)
-    if not report.clean and not (mended and mended.done):
+        show_repair(repaired)
+    if not report.clean and not (repaired and repaired.done):
         raise typer.Exit(EXIT_FOUND)
 
 

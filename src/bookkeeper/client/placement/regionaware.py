@@ -111,7 +111,7 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
                 f"reppRegionsToWrite names {len(wanted)} regions, reppMinimumRegionsForDurability asks for {durability}"
             )
         self._durability = durability
-        self._turn = 0  # rotates the order of the remote regions
+        self._rotation = 0  # rotates the order of the remote regions
         self._everywhere = RackawareEnsemblePlacementPolicy(topology, draw, config)
         self._inside: dict[str, RackawareEnsemblePlacementPolicy] = {}
 
@@ -147,8 +147,8 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         regions = self.topology.regions()
         own = [region for region in regions if self._is_own(region)]
         others = [region for region in regions if not self._is_own(region)]
-        self._turn += 1
-        first = self._turn % max(len(others), 1)
+        self._rotation += 1
+        first = self._rotation % max(len(others), 1)
         return [*own, *others[first:], *others[:first]]
 
     def _is_own(self, region: str) -> bool:

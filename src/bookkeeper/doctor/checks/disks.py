@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from ...bookie.node.disk_report import OLD_FILES, OTHER, DiskReport
+from ...bookie.node.disk_report import OLD_FILES, OTHER
 from ...bookie.node.health import Health
+from ...metadata.bookie_records import DiskReport
 from ..findings import Finding, Severity
 from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 from ...errors import ConfigurationError, MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff
-from ..records.store import RecordStore, StoreRefused, Topic, Transaction
+from ..records.store import RecordStore, StoreRefused, Table, Transaction
 from .commit import MAX_OPERATIONS, Commit
 from .connection import AccessDenied, Connection, QuotaExceeded
 from .keys import Keys, Span
@@ -85,7 +85,7 @@ class EtcdStore(RecordStore):
         self._tasks = TaskScope(runtime, "etcd")
         self._queues = {False: _Queue(), True: _Queue()}
         self._watches = Watches(connection, layout, runtime, lambda changes: self.on_changes(changes))
-        self._table_revisions: dict[Topic, tuple[tuple[int, int], int]] = {}
+        self._table_revisions: dict[Table, tuple[tuple[int, int], int]] = {}
         self._windows = [IdWindows(prefix) for prefix in layout.ledger_prefixes()]
         self._fence = self._new_fence()
         self._committing = False
@@ -106,7 +106,7 @@ class EtcdStore(RecordStore):
                 queue.calls.pop().fail(ServiceUnavailable("the metadata driver is closed"))
         await self.connection.close()
 
-    def set_interest(self, table: Topic, key: str | None, wanted: bool) -> None:
+    def set_interest(self, table: Table, key: str | None, wanted: bool) -> None:
         self._watches.update((table, key), wanted)
 
     # --- sessions ---

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ..api import Version
-from ..records.store import END, PERMANENT, SCAN_LIMIT, Record, Topic, Transaction
+from ..records.store import END, PERMANENT, SCAN_LIMIT, Record, Table, Transaction
 from .keys import Keys, Span
 
 PREFETCHED_KEYS = 100
@@ -68,7 +68,7 @@ class Scan:
 class Snapshot:
     """The keys and ranges of one etcd revision that have been loaded so far."""
 
-    table_revisions: dict[Topic, tuple[tuple[int, int], Version]]
+    table_revisions: dict[Table, tuple[tuple[int, int], Version]]
     """Outlives the snapshot: each topic's last observed state, and the revision at which it was first observed."""
     revision: int = 0
     """0 until the first read."""
@@ -102,7 +102,7 @@ class SnapshotTransaction(Transaction):
         if self._snapshot.revision:
             check(self)
 
-    def prefetch(self, table: Topic, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:
+    def prefetch(self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:
         snapshot = self._snapshot
         missing = {self._layout.encode(table, key) for key in keys}.difference(snapshot.values)
         scans = [snapshot.scan(self._layout.span(table, *bounds), True, PREFETCHED_KEYS) for bounds in ranges]
@@ -110,7 +110,7 @@ class SnapshotTransaction(Transaction):
         if missing or any(scan.missing for scan in scans):
             raise NotLoaded
 
-    def get(self, table: Topic, key: str) -> Record | None:
+    def get(self, table: Table, key: str) -> Record | None:
         value = self._read(self._layout.encode(table, key))
         return None if value is None else Record(key, value.data, value.revision, UNKNOWN_TIME, value.lease)
 
@@ -128,7 +128,7 @@ class SnapshotTransaction(Transaction):
     def _is_cleared(self, key: bytes) -> bool:
         return any(start <= key < end for start, end in self.cleared)
 
-    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Table, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         stored, version = self._layout.encode(table, key), PendingVersion(self._snapshot.revision + 1)
         self._write(stored, Value(data, version, session))
         if stored == self._layout.instance_id:
@@ -136,9 +136,9 @@ class SnapshotTransaction(Transaction):
                 self._write(marker, Value(b"", version, PERMANENT))
         return version
 
-    def delete(self, table: Topic, key: str) -> None:
+    def delete(self, table: Table, key: str) -> None:
         stored = self._layout.encode(table, key)
-        if table is not Topic.TREE or self._read(stored) is not None:  # saves a removal marker
+        if table is not Table.TREE or self._read(stored) is not None:  # saves a removal marker
             self._write(stored, None)
 
     def _write(self, key: bytes, value: Value | None) -> None:
@@ -147,21 +147,21 @@ class SnapshotTransaction(Transaction):
             insort(self._written, key)
         self.writes[key] = value
 
-    def clear(self, table: Topic) -> None:
+    def clear(self, table: Table) -> None:
         assert not self.writes, "clear comes first"
         self.cleared += self._layout.all_of(table)
 
-    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+    def scan(self, table: Table, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
         return [
             Record(self._layout.decode(table, key), value.data, value.revision, UNKNOWN_TIME, value.lease)
             for key, value in self._range(self._layout.span(table, after), limit, keys_only=False)
         ]
 
-    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+    def keys(self, table: Table, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
         found = self._range(self._layout.span(table, after, before), limit)
         return [self._layout.decode(table, key) for key, _ in found]
 
-    def peek_keys(self, table: Topic, *, after: str = "", limit: int | None = None) -> list[str]:
+    def peek_keys(self, table: Table, *, after: str = "", limit: int | None = None) -> list[str]:
         found = self._range(self._layout.span(table, after), limit, tracked=False)
         return [self._layout.decode(table, key) for key, _ in found]
 
@@ -184,7 +184,7 @@ class SnapshotTransaction(Transaction):
             found = sorted((key, value) for key, value in merged.items() if value is not None)
         return found[:limit]
 
-    def revision(self, table: Topic) -> Version:
+    def revision(self, table: Table) -> Version:
         # etcd has no revision for a range, but every change alters its key count or its newest revision.
         found = self._range(self._layout.span(table), None)
         state = len(found), max((value.revision for _, value in found), default=0)

@@ -17,17 +17,17 @@ from grpclib.client import Stream
 from ...errors import MetadataError, ServiceUnavailable
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
-from ..records.store import Changes, Topic
+from ..records.store import Changes, Table
 from .connection import Connection
 from .keys import Keys
 from .messages import WATCH
 
 log = logging.getLogger(__name__)
 
-Interest = tuple[Topic, str | None]
+Interest = tuple[Table, str | None]
 
 BACKOFF = Backoff(first=0.05, longest=1.0)
-_ALWAYS: tuple[Interest, ...] = ((Topic.AVAILABLE, None), (Topic.READ_ONLY, None))
+_ALWAYS: tuple[Interest, ...] = ((Table.AVAILABLE, None), (Table.READ_ONLY, None))
 """Discovery caches what bookies have published."""
 
 

@@ -91,6 +91,7 @@ class TreeNode(_Line):
     namespace: str
     path: str
     stamp: int
+    """The record's `Node.write_id`."""
     data: Data
 
 

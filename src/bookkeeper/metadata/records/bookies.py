@@ -19,10 +19,10 @@ from ...types import BookieId
 from ..api import ANY, BookieServiceInfo, Mode, Unsubscribe, Version, Versioned
 from ..formats.service_info import encode_service_info, parse_service_info
 from .session import EphemeralRecord
-from .store import Changes, Record, Topic, Transaction
+from .store import Changes, Record, Table, Transaction
 from .store_client import INSTANCE_ID, StoreClient
 
-_TABLES = {Mode.WRITABLE: Topic.AVAILABLE, Mode.READ_ONLY: Topic.READ_ONLY}
+_TABLES = {Mode.WRITABLE: Table.AVAILABLE, Mode.READ_ONLY: Table.READ_ONLY}
 
 
 class Registration:
@@ -31,7 +31,7 @@ class Registration:
     def __init__(self, link: StoreClient) -> None:
         self._link = link
         self._instance: Record | None = None  # the instance id at the last registration
-        self._claimed: dict[tuple[Topic, str], EphemeralRecord] = {}
+        self._claimed: dict[tuple[Table, str], EphemeralRecord] = {}
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
         """Register a bookie, waiting up to a session timeout for its earlier session to end.
@@ -46,7 +46,7 @@ class Registration:
             session = await self._link.session.live()
             taken, instance = await self._link.change(
                 "registration.register",
-                lambda tx: (not _register(tx, bookie_id, mode, data, session), tx.get(Topic.CLUSTER, INSTANCE_ID)),
+                lambda tx: (not _register(tx, bookie_id, mode, data, session), tx.get(Table.CLUSTER, INSTANCE_ID)),
             )
             if taken:
                 return None
@@ -70,7 +70,7 @@ class Registration:
     async def _follow_instance(self) -> None:
         """Withdraw the registrations when the instance id changes, so that another cluster's clients do not use
         them."""
-        changes = self._link.follow_record("registration.instance", Topic.CLUSTER, INSTANCE_ID, any_cluster=True)
+        changes = self._link.follow_record("registration.instance", Table.CLUSTER, INSTANCE_ID, any_cluster=True)
         async with aclosing(changes):
             async for found in changes:
                 if found != self._instance:
@@ -113,7 +113,7 @@ def _register(tx: Transaction, bookie_id: BookieId, mode: Mode, data: bytes, ses
     if tx.get(table, bookie_id) is None:
         tx.put(table, bookie_id, data, session=session)
     if mode is Mode.READ_ONLY:
-        tx.delete(Topic.AVAILABLE, bookie_id)
+        tx.delete(Table.AVAILABLE, bookie_id)
     return True
 
 
@@ -131,7 +131,7 @@ class Discovery:
         return _versioned(await self._link.read("discovery.list", lambda tx: _listed(tx, _TABLES[mode])))
 
     async def list_all(self) -> Versioned[frozenset[BookieId]]:
-        return _versioned(await self._link.read("discovery.list_all", lambda tx: _listed(tx, Topic.COOKIES)))
+        return _versioned(await self._link.read("discovery.list_all", lambda tx: _listed(tx, Table.COOKIES)))
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
         """Return a bookie's service info, which is cached until its registration changes.
@@ -164,19 +164,19 @@ class Discovery:
             self._epoch += 1
             return
         for table, key in changes:
-            if table in (Topic.AVAILABLE, Topic.READ_ONLY):
+            if table in (Table.AVAILABLE, Table.READ_ONLY):
                 self._known.pop(key, None)
                 self._epoch += 1
 
 
-def _listed(tx: Transaction, table: Topic) -> tuple[Version, list[str]]:
+def _listed(tx: Transaction, table: Table) -> tuple[Version, list[str]]:
     """Return a table's revision and keys. Raises `NotInitialized` if there is no cluster."""
-    if tx.get(Topic.CLUSTER, INSTANCE_ID) is None:
+    if tx.get(Table.CLUSTER, INSTANCE_ID) is None:
         raise NotInitialized("there is no cluster at this address: `bookkeeper metadata init` makes one")
     return _list(tx, table)
 
 
-def _list(tx: Transaction, table: Topic) -> tuple[Version, list[str]]:
+def _list(tx: Transaction, table: Table) -> tuple[Version, list[str]]:
     return tx.revision(table), tx.keys(table)
 
 
@@ -185,7 +185,7 @@ def _versioned(found: tuple[Version, list[str]]) -> Versioned[frozenset[BookieId
 
 
 def _registered(tx: Transaction, bookie_id: BookieId) -> Record | None:
-    return tx.get(Topic.AVAILABLE, bookie_id) or tx.get(Topic.READ_ONLY, bookie_id)
+    return tx.get(Table.AVAILABLE, bookie_id) or tx.get(Table.READ_ONLY, bookie_id)
 
 
 class Cookies:
@@ -201,9 +201,9 @@ class Cookies:
     async def create(self, bookie_id: BookieId, data: bytes) -> Version:
 
         def create(tx: Transaction) -> Version:
-            if tx.get(Topic.COOKIES, bookie_id) is not None:
+            if tx.get(Table.COOKIES, bookie_id) is not None:
                 raise CookieExists(f"bookie {bookie_id} has a cookie")
-            return tx.put(Topic.COOKIES, bookie_id, data)
+            return tx.put(Table.COOKIES, bookie_id, data)
 
         return await self._link.change("cookies.create", create, repeat=False)
 
@@ -215,7 +215,7 @@ class Cookies:
 
         def write(tx: Transaction) -> Version:
             _cookie(tx, bookie_id, expected)
-            return tx.put(Topic.COOKIES, bookie_id, data)
+            return tx.put(Table.COOKIES, bookie_id, data)
 
         return await self._link.change("cookies.write", write, repeat=False)
 
@@ -223,13 +223,13 @@ class Cookies:
 
         def remove(tx: Transaction) -> None:
             _cookie(tx, bookie_id, expected)
-            tx.delete(Topic.COOKIES, bookie_id)
+            tx.delete(Table.COOKIES, bookie_id)
 
         await self._link.change("cookies.remove", remove, repeat=False)
 
 
 def _cookie(tx: Transaction, bookie_id: BookieId, expected: Version) -> Record:
-    record = tx.get(Topic.COOKIES, bookie_id)
+    record = tx.get(Table.COOKIES, bookie_id)
     if record is None:
         raise CookieNotFound(f"bookie {bookie_id} has no cookie")
     if expected not in (ANY, record.version):

@@ -13,7 +13,7 @@ from typing import Self
 
 from ..api import Unsubscribe
 from ..listeners import Listeners
-from .store import Change, Changes, Topic
+from .store import Change, Changes, Table
 
 
 class HubClosed(Exception):
@@ -23,7 +23,7 @@ class HubClosed(Exception):
 class ChangeSubscription:
     """A context manager that waits for changes of given records. The key None stands for a whole table."""
 
-    def __init__(self, hub: ChangeHub, keys: tuple[tuple[Topic, str | None], ...]) -> None:
+    def __init__(self, hub: ChangeHub, keys: tuple[tuple[Table, str | None], ...]) -> None:
         self._hub = hub
         self.keys = keys
         self.event = asyncio.Event()
@@ -51,14 +51,14 @@ class ChangeSubscription:
 class ChangeHub:
     """Dispatches change notifications to a driver's subscriptions and listeners."""
 
-    def __init__(self, on_interest: Callable[[Topic, str | None, bool], None] = lambda *_: None) -> None:
+    def __init__(self, on_interest: Callable[[Table, str | None, bool], None] = lambda *_: None) -> None:
         self._on_interest = on_interest
         # In order of subscription: waking order must not depend on addresses.
         self._subscriptions: dict[tuple[str, str | None], dict[ChangeSubscription, None]] = {}
         self._listeners: Listeners[Changes] = Listeners()
         self.closed = False
 
-    def subscribe(self, *keys: tuple[Topic, str | None]) -> ChangeSubscription:
+    def subscribe(self, *keys: tuple[Table, str | None]) -> ChangeSubscription:
         return ChangeSubscription(self, keys)
 
     def listen(self, listener: Callable[[Changes], None]) -> Unsubscribe:

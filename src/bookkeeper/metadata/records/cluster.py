@@ -9,7 +9,7 @@ from ...errors import LayoutExists, LayoutMismatch
 from ..api import LedgerLayout
 from ..formats.layout import encode_layout, parse_layout
 from .ledgers import ID_COUNTER
-from .store import Topic, Transaction
+from .store import Table, Transaction
 from .store_client import INSTANCE_ID, StoreClient, instance_of
 
 T = TypeVar("T")
@@ -28,20 +28,20 @@ class Layouts:
         """The layout this store writes, and the only one it can open."""
 
     async def read(self) -> LedgerLayout | None:
-        record = await self._link.get("layout.read", Topic.CLUSTER, LAYOUT)
+        record = await self._link.get("layout.read", Table.CLUSTER, LAYOUT)
         return None if record is None else parse_layout(record.data)
 
     async def create(self, layout: LedgerLayout) -> None:
 
         def create(tx: Transaction) -> None:
-            if tx.get(Topic.CLUSTER, LAYOUT) is not None:
+            if tx.get(Table.CLUSTER, LAYOUT) is not None:
                 raise LayoutExists("the cluster has a layout")
-            tx.put(Topic.CLUSTER, LAYOUT, encode_layout(layout))
+            tx.put(Table.CLUSTER, LAYOUT, encode_layout(layout))
 
         await self._link.change("layout.create", create, repeat=False)
 
     async def delete(self) -> None:
-        await self._link.change("layout.delete", lambda tx: tx.delete(Topic.CLUSTER, LAYOUT))
+        await self._link.change("layout.delete", lambda tx: tx.delete(Table.CLUSTER, LAYOUT))
 
     async def check(self) -> None:
         """Raise `LayoutMismatch` if the cluster's stored layout is not the one that this driver supports."""
@@ -81,12 +81,12 @@ class Admin:
 
     def _init(self, instance_id: str) -> Callable[[Transaction], bool]:
         def init(tx: Transaction) -> bool:
-            found = tx.get(Topic.CLUSTER, INSTANCE_ID)
+            found = tx.get(Table.CLUSTER, INSTANCE_ID)
             if found is not None:
                 # It is ours if an earlier attempt was applied and its response was lost.
                 return found.data == instance_id.encode()
-            tx.put(Topic.CLUSTER, INSTANCE_ID, instance_id.encode())
-            tx.put(Topic.CLUSTER, LAYOUT, self._layout)
+            tx.put(Table.CLUSTER, INSTANCE_ID, instance_id.encode())
+            tx.put(Table.CLUSTER, LAYOUT, self._layout)
             return True
 
         return init
@@ -100,11 +100,11 @@ class Admin:
         instance_id = self._link.runtime.uuid().encode()
 
         def format_(tx: Transaction) -> None:
-            for table in (Topic.LEDGERS, Topic.COOKIES, Topic.MARKS, Topic.LOCKS):
+            for table in (Table.LEDGERS, Table.COOKIES, Table.MARKS, Table.LOCKS):
                 tx.clear(table)
-            tx.delete(Topic.CLUSTER, ID_COUNTER)
-            tx.put(Topic.CLUSTER, INSTANCE_ID, instance_id)
-            tx.put(Topic.CLUSTER, LAYOUT, self._layout)
+            tx.delete(Table.CLUSTER, ID_COUNTER)
+            tx.put(Table.CLUSTER, INSTANCE_ID, instance_id)
+            tx.put(Table.CLUSTER, LAYOUT, self._layout)
 
         await self._replace("admin.format", format_)
 
@@ -112,9 +112,9 @@ class Admin:
         """Delete all of the cluster's records. Returns False and changes nothing if bookies are registered."""
 
         def nuke(tx: Transaction) -> bool:
-            if tx.keys(Topic.AVAILABLE) or tx.keys(Topic.READ_ONLY):
+            if tx.keys(Table.AVAILABLE) or tx.keys(Table.READ_ONLY):
                 return False
-            for table in Topic:
+            for table in Table:
                 tx.clear(table)
             return True
 
@@ -128,14 +128,14 @@ class ClusterFlags:
         self._link = link
 
     async def health_check_enabled(self) -> bool:
-        return await self._link.read("flags.read", lambda tx: tx.get(Topic.CLUSTER, HEALTH_CHECK_DISABLED) is None)
+        return await self._link.read("flags.read", lambda tx: tx.get(Table.CLUSTER, HEALTH_CHECK_DISABLED) is None)
 
     async def set_health_check(self, enabled: bool) -> None:
 
         def switch(tx: Transaction) -> None:
             if enabled:
-                tx.delete(Topic.CLUSTER, HEALTH_CHECK_DISABLED)
+                tx.delete(Table.CLUSTER, HEALTH_CHECK_DISABLED)
             else:
-                tx.put(Topic.CLUSTER, HEALTH_CHECK_DISABLED, b"")
+                tx.put(Table.CLUSTER, HEALTH_CHECK_DISABLED, b"")
 
         await self._link.change("flags.write", switch)

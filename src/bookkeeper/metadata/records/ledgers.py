@@ -13,7 +13,7 @@ from ...types import MAX_LEDGER_ID, LedgerState
 from ..api import ANY, LedgerRange, Version, Versioned
 from ..formats import ledger as ledger_serde
 from ..ledger_metadata import LedgerMetadata
-from .store import Record, Topic, Transaction
+from .store import Record, Table, Transaction
 from .store_client import StoreClient
 
 log = logging.getLogger(__name__)
@@ -55,12 +55,12 @@ class Ledgers:
         key, data = ledger_key(ledger_id), ledger_serde.serialize(metadata)
 
         def create(tx: Transaction) -> Version:
-            if tx.get(Topic.LEDGERS, key) is not None:
+            if tx.get(Table.LEDGERS, key) is not None:
                 raise LedgerExists(f"ledger {ledger_id} exists")
-            return tx.put(Topic.LEDGERS, key, data)
+            return tx.put(Table.LEDGERS, key, data)
 
         def ours(tx: Transaction, conflict: MetadataError) -> Version:
-            record = tx.get(Topic.LEDGERS, key)
+            record = tx.get(Table.LEDGERS, key)
             if record is not None and token and _parse(ledger_id, record).ctoken == token:
                 return record.version
             raise conflict
@@ -69,7 +69,7 @@ class Ledgers:
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:  # noqa: ARG002
         """Read a ledger's metadata, which is never stale. Raises `NoSuchLedger`, `CorruptMetadata`."""
-        record = await self._link.get("ledgers.read", Topic.LEDGERS, ledger_key(ledger_id))
+        record = await self._link.get("ledgers.read", Table.LEDGERS, ledger_key(ledger_id))
         if record is None:
             raise NoSuchLedger(f"there is no ledger {ledger_id}")
         return Versioned(_parse(ledger_id, record), record.version)
@@ -81,11 +81,11 @@ class Ledgers:
 
         def write(tx: Transaction) -> Version:
             check_version(tx, ledger_id, key, expected)
-            return tx.put(Topic.LEDGERS, key, data)
+            return tx.put(Table.LEDGERS, key, data)
 
         def ours(tx: Transaction, conflict: MetadataError) -> Version:
             # Equal records mean the same state, so it does not matter whose write it was.
-            record = tx.get(Topic.LEDGERS, key)
+            record = tx.get(Table.LEDGERS, key)
             if record is not None and record.data == data:
                 return record.version
             raise conflict
@@ -96,15 +96,15 @@ class Ledgers:
         key = ledger_key(ledger_id)
 
         def remove(tx: Transaction) -> None:
-            if tx.get(Topic.LEDGERS, key) is not None:
+            if tx.get(Table.LEDGERS, key) is not None:
                 check_version(tx, ledger_id, key, expected)
-                tx.delete(Topic.LEDGERS, key)
+                tx.delete(Table.LEDGERS, key)
 
         await self._link.change("ledgers.remove", remove)
 
     async def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
         """Yield a ledger's metadata and its updates, skipping corrupt ones. If it is absent, yield None and stop."""
-        async with aclosing(self._link.follow_record("ledgers.watch", Topic.LEDGERS, ledger_key(ledger_id))) as records:
+        async with aclosing(self._link.follow_record("ledgers.watch", Table.LEDGERS, ledger_key(ledger_id))) as records:
             async for record in records:
                 if record is None:
                     yield None
@@ -128,11 +128,11 @@ class Ledgers:
 
 
 def _ids_after(after: str, limit: int, tx: Transaction) -> list[str]:
-    return tx.keys(Topic.LEDGERS, after=after, limit=limit)
+    return tx.keys(Table.LEDGERS, after=after, limit=limit)
 
 
 def check_version(tx: Transaction, ledger_id: int, key: str, expected: Version) -> None:
-    record = tx.get(Topic.LEDGERS, key)
+    record = tx.get(Table.LEDGERS, key)
     if record is None:
         raise NoSuchLedger(f"there is no ledger {ledger_id}")
     if expected not in (ANY, record.version):
@@ -141,7 +141,7 @@ def check_version(tx: Transaction, ledger_id: int, key: str, expected: Version) 
 
 def next_id_of(tx: Transaction) -> int:
     """Read the ledger id counter within a transaction."""
-    record = tx.get(Topic.CLUSTER, ID_COUNTER)
+    record = tx.get(Table.CLUSTER, ID_COUNTER)
     return int(record.data) if record is not None else 0
 
 
@@ -161,7 +161,7 @@ class LedgerIds:
                 return None
             if next_id > MAX_LEDGER_ID:
                 raise LedgerIdOverflow("all ledger ids are used up")
-            tx.put(Topic.CLUSTER, ID_COUNTER, b"%d" % (next_id + 1))
+            tx.put(Table.CLUSTER, ID_COUNTER, b"%d" % (next_id + 1))
             return next_id
 
         while (ledger_id := await self._link.change("ids.allocate", allocate)) is None:

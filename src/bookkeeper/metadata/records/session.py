@@ -19,7 +19,7 @@ from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope, TimerHandle
 from ..api import SessionEvent
 from ..listeners import Listeners
-from .store import RecordStore, Topic, Transaction
+from .store import RecordStore, Table, Transaction
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ RELEASE_BATCH = 50
 class EphemeralRecord:
     """An ephemeral record that the driver's session owns, such as a lock or a vote."""
 
-    def __init__(self, table: Topic, key: str, session: int) -> None:
+    def __init__(self, table: Table, key: str, session: int) -> None:
         self.table = table
         self.key = key
         self.session = session

@@ -34,7 +34,7 @@ class StoreRefused(ServiceUnavailable):
     """The store refuses the request until an operator acts, so the call is not retried."""
 
 
-class Topic(StrEnum):
+class Table(StrEnum):
     """The tables of a record store, one for each kind of record."""
 
     LEDGERS = "ledgers"
@@ -51,7 +51,7 @@ class Topic(StrEnum):
 
 
 Change = tuple[str, str]
-"""Topic and key of a record that was created, replaced or removed."""
+"""Table and key of a record that was created, replaced or removed."""
 
 Changes = Sequence[Change] | None
 """The changed records, or None if any may have changed."""
@@ -74,10 +74,10 @@ class Transaction(ABC):
     """Reads and writes records inside one atomic transaction."""
 
     @abstractmethod
-    def get(self, table: Topic, key: str) -> Record | None: ...
+    def get(self, table: Table, key: str) -> Record | None: ...
 
     @abstractmethod
-    def put(self, table: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+    def put(self, table: Table, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         """Create or replace a record; returns its new version. A replaced record keeps its creation time.
 
         The version is final only as the transaction's result, or as a value of a dict that is its result. Raises
@@ -85,30 +85,30 @@ class Transaction(ABC):
         """
 
     @abstractmethod
-    def delete(self, table: Topic, key: str) -> None:
+    def delete(self, table: Table, key: str) -> None:
         """Delete a record, if it exists."""
 
     @abstractmethod
-    def scan(self, table: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+    def scan(self, table: Table, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
         """Return up to `limit` records with keys above `after`, in ascending order."""
 
     @abstractmethod
-    def keys(self, table: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+    def keys(self, table: Table, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
         """Return up to `limit` keys strictly between `after` and `before`, in ascending order."""
 
     @abstractmethod
-    def clear(self, table: Topic) -> None:
+    def clear(self, table: Table) -> None:
         """Delete all records of a table."""
 
     @abstractmethod
-    def revision(self, table: Topic) -> Version:
+    def revision(self, table: Table) -> Version:
         """Return the version of a table's last write or deletion, or 0 if it never changed."""
 
-    def peek_keys(self, table: Topic, *, after: str = "", limit: int | None = None) -> list[str]:
+    def peek_keys(self, table: Table, *, after: str = "", limit: int | None = None) -> list[str]:
         """List keys without making the commit depend on them, so the list may be outdated by then."""
         return self.keys(table, after=after, limit=limit)
 
-    def prefetch(self, table: Topic, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:  # noqa: B027
+    def prefetch(self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:  # noqa: B027
         """Announce reads, so that a remote store can fetch them in one request. Each range is `(after, before)`."""
 
     def require(self, check: Callable[[Transaction], None]) -> None:
@@ -133,7 +133,7 @@ class RecordStore(ABC):
     expiry_delay = 0.0
     """Seconds by which the store may keep a dead session beyond its timeout."""
 
-    def set_interest(self, table: Topic, key: str | None, wanted: bool) -> None:  # noqa: B027
+    def set_interest(self, table: Table, key: str | None, wanted: bool) -> None:  # noqa: B027
         """Note that a key (None: the whole table) has gained its first subscriber or lost its last. The store need not
         report changes without subscribers."""
 

@@ -22,7 +22,7 @@ from ..identity import ClusterMismatch, ClusterPin
 from ..versions import ANY
 from .changes import ChangeHub, HubClosed
 from .session import EphemeralRecord, SessionKeeper
-from .store import Record, RecordStore, StoreRefused, Topic, Transaction
+from .store import Record, RecordStore, StoreRefused, Table, Transaction
 
 T = TypeVar("T")
 H = TypeVar("H", bound=EphemeralRecord)
@@ -44,7 +44,7 @@ INSTANCE_ID = "INSTANCEID"
 
 def instance_of(tx: Transaction) -> str | None:
     """Read the cluster's instance id within a transaction, or return None if there is no cluster."""
-    record = tx.get(Topic.CLUSTER, INSTANCE_ID)
+    record = tx.get(Table.CLUSTER, INSTANCE_ID)
     return None if record is None else record.data.decode()
 
 
@@ -76,7 +76,7 @@ class StoreClient:
         read = read if any_cluster else self._in_pinned_cluster(read)
         return await self._attempt(name, lambda _unknown: self.store.run(name, read, write=False), repeat=True)
 
-    async def get(self, name: str, table: Topic, key: str) -> Record | None:
+    async def get(self, name: str, table: Table, key: str) -> Record | None:
         """Read one record, with retries."""
         return await self.read(name, lambda tx: tx.get(table, key))
 
@@ -200,7 +200,7 @@ class StoreClient:
     async def follow(
         self,
         name: str,
-        table: Topic,
+        table: Table,
         key: str | None,
         read: Callable[[Transaction], tuple[V, T]],
         *,
@@ -232,7 +232,7 @@ class StoreClient:
             return
 
     async def follow_record(
-        self, name: str, table: Topic, key: str, *, any_cluster: bool = False
+        self, name: str, table: Table, key: str, *, any_cluster: bool = False
     ) -> AsyncGenerator[Record | None, None]:
         """Yield a record now and after each write, or None while it is missing, until the driver is closed."""
 
@@ -245,7 +245,7 @@ class StoreClient:
                 yield record
 
     async def until(
-        self, name: str, tables: tuple[tuple[Topic, str | None], ...], poll: Callable[[], Awaitable[T | None]]
+        self, name: str, tables: tuple[tuple[Table, str | None], ...], poll: Callable[[], Awaitable[T | None]]
     ) -> T:
         """Call `poll` now and after each change in `tables`, and return its first result that is not None.
 

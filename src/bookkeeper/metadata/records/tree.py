@@ -41,13 +41,13 @@ from ..tree import (
     recognised,
 )
 from .session import EphemeralRecord
-from .store import PERMANENT, Changes, Record, Topic, Transaction
+from .store import PERMANENT, Changes, Record, Table, Transaction
 from .store_client import StoreClient
 
 READ_AT_ONCE = 1_000
 """Records that `get_many` reads in one transaction."""
 
-ROOT_LIFE = 1
+ROOT_ID = 1
 """The `Listing.parent_id` of `/`, which is not a record."""
 
 ABSENT = -1
@@ -79,10 +79,10 @@ class Tree(RecordTree):
         is created.
         """
         for table, key in changes or ():
-            if table == Topic.TREE:
+            if table == Table.TREE:
                 path = key[2:]
-                self._link.hub.wake((Topic.TREE, counter_key(parent_of(path))))
-                self._link.hub.wake((Topic.TREE, counter_key(path)))
+                self._link.hub.wake((Table.TREE, counter_key(parent_of(path))))
+                self._link.hub.wake((Table.TREE, counter_key(path)))
 
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:  # noqa: ARG002  (it always is)
         check_path(path)
@@ -101,7 +101,7 @@ class Tree(RecordTree):
 
     async def watch(self, path: str) -> AsyncGenerator[Node | None, None]:
         key = record_key(check_path(path))
-        async with aclosing(self._link.follow_record("tree.watch", Topic.TREE, key)) as records:
+        async with aclosing(self._link.follow_record("tree.watch", Table.TREE, key)) as records:
             async for record in records:
                 yield _node(record)
 
@@ -112,9 +112,9 @@ class Tree(RecordTree):
             listing = _children(path, tx)
             if listing is None:
                 return (ABSENT, ABSENT), None
-            return (listing.life, listing.changes), listing
+            return (listing.parent_id, listing.changes), listing
 
-        following = self._link.follow("tree.watch_children", Topic.TREE, counter_key(path), read)
+        following = self._link.follow("tree.watch_children", Table.TREE, counter_key(path), read)
         async with aclosing(following):
             async for _, listing in following:
                 yield listing
@@ -135,23 +135,23 @@ class Tree(RecordTree):
             "tree.commit", partial(_apply, operations), resolve=resolve, repeat=leaves_a_record(operations)
         )
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> RecordEphemeral:
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> RecordEphemeral:
         check_path(directory)
         session = await self._link.session.live()
         prefix = check_path(f"{directory}/{name(session)}")
 
-        def enter(tx: Transaction, tried: list[RecordEphemeral]) -> RecordEphemeral:
+        def create(tx: Transaction, tried: list[RecordEphemeral]) -> RecordEphemeral:
             for earlier in tried:
                 if earlier.is_ours(tx):
                     return earlier
-            if tx.get(Topic.TREE, record_key(directory)) is None:
+            if tx.get(Table.TREE, record_key(directory)) is None:
                 raise NoSuchRecord(f"there is no record {directory}", directory)
             node = RecordEphemeral(self._link, f"{prefix}{_count(tx, directory, 1):010d}", session)
             tried.append(node)
-            tx.put(Topic.TREE, node.key, data, session=session)
+            tx.put(Table.TREE, node.key, data, session=session)
             return node
 
-        node = await self._link.acquire("tree.enter", enter)
+        node = await self._link.acquire("tree.create_ephemeral", create)
         assert node is not None
         return node
 
@@ -160,21 +160,21 @@ class RecordEphemeral(EphemeralRecord):
     """An ephemeral node in a record store (implements `EphemeralNode`)."""
 
     def __init__(self, link: StoreClient, path: str, session: int) -> None:
-        super().__init__(Topic.TREE, record_key(path), session)
+        super().__init__(Table.TREE, record_key(path), session)
         self.path = path
         self._link = link
 
-    async def leave(self) -> None:
+    async def release(self) -> None:
         if not self.lost.is_set():
             self.lost.set()
-            await self._link.release("tree.leave", self)
+            await self._link.release("tree.release", self)
 
 
 # --- inside a transaction; these touch nothing but their arguments ---
 
 
 def _get(path: str, tx: Transaction) -> Node | None:
-    return _node(tx.get(Topic.TREE, record_key(path)))
+    return _node(tx.get(Table.TREE, record_key(path)))
 
 
 def _node(record: Record | None) -> Node | None:
@@ -182,18 +182,18 @@ def _node(record: Record | None) -> Node | None:
 
 
 def _get_many(paths: Sequence[str], tx: Transaction) -> list[Node | None]:
-    tx.prefetch(Topic.TREE, map(record_key, paths))
+    tx.prefetch(Table.TREE, map(record_key, paths))
     return [_get(path, tx) for path in paths]
 
 
 def _children(path: str, tx: Transaction) -> Listing | None:
-    tx.prefetch(Topic.TREE, (record_key(path), counter_key(path)), (_child_range(path),))
-    if path != "/" and tx.get(Topic.TREE, record_key(path)) is None:
+    tx.prefetch(Table.TREE, (record_key(path), counter_key(path)), (_child_range(path),))
+    if path != "/" and tx.get(Table.TREE, record_key(path)) is None:
         return None
     start = len(counter_key(path))
     names = tuple([key[start:] for key in _keys_below(tx, path, None)])
-    created, life = _counter(tx, path)
-    return Listing(names, 2 * created - len(names), life)
+    created, parent_id = _counter(tx, path)
+    return Listing(names, 2 * created - len(names), parent_id)
 
 
 def _child_range(path: str) -> tuple[str, str]:
@@ -203,25 +203,25 @@ def _child_range(path: str) -> tuple[str, str]:
 
 def _keys_below(tx: Transaction, path: str, limit: int | None) -> list[str]:
     after, before = _child_range(path)
-    return tx.keys(Topic.TREE, after=after, before=before, limit=limit)
+    return tx.keys(Table.TREE, after=after, before=before, limit=limit)
 
 
 def _counter(tx: Transaction, path: str) -> tuple[int, int]:
     """Return how many children a record has ever had, and its `Listing.parent_id`."""
-    counter = tx.get(Topic.TREE, counter_key(path))
+    counter = tx.get(Table.TREE, counter_key(path))
     if counter is None:
         return 0, 0
-    created, life = counter.data.split()
-    return int(created), int(life)
+    created, parent_id = counter.data.split()
+    return int(created), int(parent_id)
 
 
 def _count(tx: Transaction, path: str, more: int) -> int:
     """Add to a record's child counter, and return the previous count."""
-    created, life = _counter(tx, path)
+    created, parent_id = _counter(tx, path)
     if not created:
-        record = tx.get(Topic.TREE, record_key(path))
-        life = ROOT_LIFE if record is None else record.version
-    tx.put(Topic.TREE, counter_key(path), b"%d %d" % (created + more, life))
+        record = tx.get(Table.TREE, record_key(path))
+        parent_id = ROOT_ID if record is None else record.version
+    tx.put(Table.TREE, counter_key(path), b"%d %d" % (created + more, parent_id))
     return created
 
 
@@ -237,24 +237,24 @@ def _keys_read(operations: Sequence[Operation]) -> Iterator[str]:
 
 def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
     emptied = (_child_range(operation.path) for operation in operations if isinstance(operation, Delete))
-    tx.prefetch(Topic.TREE, _keys_read(operations), emptied)
+    tx.prefetch(Table.TREE, _keys_read(operations), emptied)
     written: dict[str, Version] = {}
     created: dict[str, int] = {}
     for operation in operations:
         path, key = operation.path, record_key(operation.path)
         if isinstance(operation, Create):
             _check_free(tx, path)
-            written[path] = tx.put(Topic.TREE, key, operation.data)
+            written[path] = tx.put(Table.TREE, key, operation.data)
             created[parent_of(path)] = created.get(parent_of(path), 0) + 1
             continue
         record = _expect(tx, operation)
         if isinstance(operation, Write):
-            written[path] = tx.put(Topic.TREE, key, operation.data, session=record.session)
+            written[path] = tx.put(Table.TREE, key, operation.data, session=record.session)
         elif isinstance(operation, Delete):
             if _keys_below(tx, path, 1):
                 raise RecordNotEmpty(f"record {path} has children", path)
-            tx.delete(Topic.TREE, key)
-            tx.delete(Topic.TREE, counter_key(path))
+            tx.delete(Table.TREE, key)
+            tx.delete(Table.TREE, counter_key(path))
             written.pop(path, None)
             created.pop(path, None)
     for parent, count in created.items():
@@ -264,9 +264,9 @@ def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
 
 def _check_free(tx: Transaction, path: str) -> None:
     parent = parent_of(path)
-    if tx.get(Topic.TREE, record_key(path)) is not None:
+    if tx.get(Table.TREE, record_key(path)) is not None:
         raise RecordExists(f"record {path} already exists", path)
-    above = tx.get(Topic.TREE, record_key(parent))
+    above = tx.get(Table.TREE, record_key(parent))
     if parent != "/" and above is None:
         raise NoSuchRecord(f"there is no record {parent}", parent)
     if above is not None and above.session != PERMANENT:
@@ -275,7 +275,7 @@ def _check_free(tx: Transaction, path: str) -> None:
 
 def _expect(tx: Transaction, operation: Write | Delete | Check) -> Record:
     """Return the record that an operation targets. Raises `NoSuchRecord`, or `RecordChanged` for another version."""
-    record = tx.get(Topic.TREE, record_key(operation.path))
+    record = tx.get(Table.TREE, record_key(operation.path))
     if record is None:
         raise NoSuchRecord(f"there is no record {operation.path}", operation.path)
     if operation.expected not in (ANY, record.version):

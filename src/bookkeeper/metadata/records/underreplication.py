@@ -21,7 +21,7 @@ from ..formats.ledger import serialize
 from ..ledger_metadata import LedgerMetadata
 from .ledgers import check_version, ledger_key
 from .session import EphemeralRecord
-from .store import Record, Topic, Transaction
+from .store import Record, Table, Transaction
 from .store_client import StoreClient
 
 LAYOUT = "underreplication/LAYOUT"
@@ -46,7 +46,7 @@ class Lock(EphemeralRecord):
         mark_version: Version | None,
         mark_time: Callable[[], int],
     ) -> None:
-        super().__init__(Topic.LOCKS, ledger_key(ledger_id), session)
+        super().__init__(Table.LOCKS, ledger_key(ledger_id), session)
         self.ledger_id = ledger_id
         self._link = link
         self._mark_time = mark_time
@@ -61,9 +61,9 @@ class Lock(EphemeralRecord):
             if not self.is_ours(tx):
                 raise SessionLost(f"the replication lock of ledger {self.ledger_id} was lost")
             check_version(tx, self.ledger_id, self.key, expected)
-            before = tx.get(Topic.MARKS, self.key)
+            before = tx.get(Table.MARKS, self.key)
             version = _add_to_mark(self.ledger_id, replicas, ctime, tx)
-            tx.put(Topic.LEDGERS, self.key, data)
+            tx.put(Table.LEDGERS, self.key, data)
             return version if before is None or before.version == self.mark_version else None
 
         self.mark_version = await self._link.change("ledgers.write", write)
@@ -73,13 +73,13 @@ class Lock(EphemeralRecord):
 
         def finish(tx: Transaction) -> bool:
             nonlocal tried
-            mark = tx.get(Topic.MARKS, self.key)
+            mark = tx.get(Table.MARKS, self.key)
             if mark is None:
                 return tried  # an earlier attempt deleted it, and its response was lost
             if mark.version != self.mark_version or not self.is_ours(tx):
                 return False
             tried = True
-            tx.delete(Topic.MARKS, self.key)
+            tx.delete(Table.MARKS, self.key)
             return True
 
         return await self._link.release("underreplication.mark_replicated", self, first=finish)
@@ -110,7 +110,7 @@ class Underreplication:
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None:
         """Return a ledger's under-replication mark, or None."""
-        record = await self._link.get("underreplication.info", Topic.MARKS, ledger_key(ledger_id))
+        record = await self._link.get("underreplication.info", Table.MARKS, ledger_key(ledger_id))
         return None if record is None else format_.parse_mark(record.data, ledger_id)
 
     async def list(
@@ -147,12 +147,12 @@ class Underreplication:
             if not free:
                 return None
             key = free[int(chance * len(free))]
-            mark, holder = tx.get(Topic.MARKS, key), tx.get(Topic.LOCKS, key)  # the commit depends on both
+            mark, holder = tx.get(Table.MARKS, key), tx.get(Table.LOCKS, key)  # the commit depends on both
             assert mark is not None
             assert holder is None
             lock = Lock(self._link, int(key), session, mark.version, self._mark_time)
             tried.append(lock)
-            tx.put(Topic.LOCKS, key, self._owner, session=session)
+            tx.put(Table.LOCKS, key, self._owner, session=session)
             return lock
 
         taken = await self._link.acquire("underreplication.poll", poll)
@@ -166,7 +166,7 @@ class Underreplication:
             return await self.poll() if await self.is_enabled() else None
 
         return await self._link.until(
-            "underreplication.get", ((Topic.MARKS, None), (Topic.LOCKS, None), (Topic.CLUSTER, DISABLED)), attempt
+            "underreplication.get", ((Table.MARKS, None), (Table.LOCKS, None), (Table.CLUSTER, DISABLED)), attempt
         )
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> Lock:
@@ -176,12 +176,12 @@ class Underreplication:
             _open(tx)
             if tried and lock.is_ours(tx):
                 return lock
-            if tx.get(Topic.LOCKS, lock.key) is not None:
+            if tx.get(Table.LOCKS, lock.key) is not None:
                 raise LockHeld(f"ledger {ledger_id} is locked")
-            if with_mark and (mark := tx.get(Topic.MARKS, lock.key)) is not None:
+            if with_mark and (mark := tx.get(Table.MARKS, lock.key)) is not None:
                 lock.mark_version = mark.version
             tried.append(lock)
-            tx.put(Topic.LOCKS, lock.key, self._owner, session=lock.session)
+            tx.put(Table.LOCKS, lock.key, self._owner, session=lock.session)
             return lock
 
         await self._link.acquire("underreplication.acquire", acquire)
@@ -196,16 +196,16 @@ class Underreplication:
         return None if record is None else format_.parse_lock(record.data)
 
     async def _locked(self, ledger_id: int) -> Record | None:
-        return await self._link.get("underreplication.is_locked", Topic.LOCKS, ledger_key(ledger_id))
+        return await self._link.get("underreplication.is_locked", Table.LOCKS, ledger_key(ledger_id))
 
     # --- switches ---
 
     async def enable(self) -> None:
 
         def enable(tx: Transaction) -> None:
-            if tx.get(Topic.CLUSTER, DISABLED) is None:
+            if tx.get(Table.CLUSTER, DISABLED) is None:
                 raise AlreadyEnabled("re-replication is enabled already")
-            tx.delete(Topic.CLUSTER, DISABLED)
+            tx.delete(Table.CLUSTER, DISABLED)
 
         await self._link.change("underreplication.enable", enable, repeat=False)
 
@@ -213,14 +213,14 @@ class Underreplication:
 
         def disable(tx: Transaction) -> None:
             _open(tx)
-            if tx.get(Topic.CLUSTER, DISABLED) is not None:
+            if tx.get(Table.CLUSTER, DISABLED) is not None:
                 raise AlreadyDisabled("re-replication is disabled already")
-            tx.put(Topic.CLUSTER, DISABLED, b"")
+            tx.put(Table.CLUSTER, DISABLED, b"")
 
         await self._link.change("underreplication.disable", disable, repeat=False)
 
     async def is_enabled(self) -> bool:
-        return await self._link.read("underreplication.is_enabled", lambda tx: tx.get(Topic.CLUSTER, DISABLED) is None)
+        return await self._link.read("underreplication.is_enabled", lambda tx: tx.get(Table.CLUSTER, DISABLED) is None)
 
     async def wait_enabled(self) -> None:
         """Wait until re-replication is enabled."""
@@ -228,7 +228,7 @@ class Underreplication:
         async def attempt() -> bool | None:
             return await self.is_enabled() or None
 
-        await self._link.until("underreplication.wait_enabled", ((Topic.CLUSTER, DISABLED),), attempt)
+        await self._link.until("underreplication.wait_enabled", ((Table.CLUSTER, DISABLED),), attempt)
 
     # --- values ---
 
@@ -237,9 +237,9 @@ class Underreplication:
 
         def init(tx: Transaction) -> bool:
             _open(tx)
-            if tx.get(Topic.CLUSTER, DELAY) is not None:
+            if tx.get(Table.CLUSTER, DELAY) is not None:
                 return False
-            tx.put(Topic.CLUSTER, DELAY, format_.encode_delay(seconds))
+            tx.put(Table.CLUSTER, DELAY, format_.encode_delay(seconds))
             return True
 
         return await self._link.change("underreplication.init_delay", init, repeat=False)
@@ -249,20 +249,20 @@ class Underreplication:
 
     async def get_lost_bookie_recovery_delay(self) -> int:
         """Return `lostBookieRecoveryDelay` in seconds. Raises `NotInitialized` if it was never set."""
-        record = await self._link.get("underreplication.get_delay", Topic.CLUSTER, DELAY)
+        record = await self._link.get("underreplication.get_delay", Table.CLUSTER, DELAY)
         if record is None:
             raise NotInitialized("lostBookieRecoveryDelay is not set in the metadata store: no auditor has run yet")
         return format_.parse_delay(record.data)
 
     async def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]:
         """Yield `lostBookieRecoveryDelay` now and after every write, even of an equal value."""
-        async with aclosing(self._link.follow_record("underreplication.watch_delay", Topic.CLUSTER, DELAY)) as records:
+        async with aclosing(self._link.follow_record("underreplication.watch_delay", Table.CLUSTER, DELAY)) as records:
             async for record in records:
                 if record is not None:
                     yield format_.parse_delay(record.data)
 
     async def get_repair_order(self) -> bytes:
-        record = await self._link.get("underreplication.get_order", Topic.CLUSTER, REPAIR_ORDER)
+        record = await self._link.get("underreplication.get_order", Table.CLUSTER, REPAIR_ORDER)
         return b"" if record is None else record.data
 
     async def set_repair_order(self, data: bytes) -> None:
@@ -270,7 +270,7 @@ class Underreplication:
 
     async def get_check_time(self, kind: CheckKind) -> int:
         """Return the time of the last periodic check in epoch milliseconds, or -1 if unset."""
-        record = await self._link.get("underreplication.get_check", Topic.CLUSTER, _check_key(kind))
+        record = await self._link.get("underreplication.get_check", Table.CLUSTER, _check_key(kind))
         return -1 if record is None else format_.parse_check_time(kind, record.data)
 
     async def set_check_time(self, kind: CheckKind, ms: int) -> None:
@@ -280,27 +280,27 @@ class Underreplication:
 
 def _put(key: str, data: bytes, tx: Transaction) -> None:
     _open(tx)
-    tx.put(Topic.CLUSTER, key, data)
+    tx.put(Table.CLUSTER, key, data)
 
 
 def _unlocked_marks(tx: Transaction, after: str) -> list[str]:
-    locked = frozenset(tx.peek_keys(Topic.LOCKS))
-    return [key for key in tx.peek_keys(Topic.MARKS, after=after, limit=len(locked) + POLL_WINDOW) if key not in locked]
+    locked = frozenset(tx.peek_keys(Table.LOCKS))
+    return [key for key in tx.peek_keys(Table.MARKS, after=after, limit=len(locked) + POLL_WINDOW) if key not in locked]
 
 
 def _add_to_mark(ledger_id: int, missing: Sequence[str], ctime: int, tx: Transaction) -> Version:
     _open(tx)
     key = ledger_key(ledger_id)
-    record = tx.get(Topic.MARKS, key)
+    record = tx.get(Table.MARKS, key)
     replicas = () if record is None else format_.parse_mark(record.data, ledger_id).replicas
     added = [name for name in dict.fromkeys(missing) if name not in replicas]
     if record is not None and not added:
-        return tx.put(Topic.MARKS, key, record.data)
-    return tx.put(Topic.MARKS, key, format_.encode_mark(UnderreplicatedLedger(ledger_id, (*replicas, *added), ctime)))
+        return tx.put(Table.MARKS, key, record.data)
+    return tx.put(Table.MARKS, key, format_.encode_mark(UnderreplicatedLedger(ledger_id, (*replicas, *added), ctime)))
 
 
 def _marks_after(after: str, tx: Transaction) -> list[Record]:
-    return tx.scan(Topic.MARKS, after=after)
+    return tx.scan(Table.MARKS, after=after)
 
 
 def _check_key(kind: CheckKind) -> str:
@@ -309,9 +309,9 @@ def _check_key(kind: CheckKind) -> str:
 
 def _open(tx: Transaction) -> None:
     """Create or check the layout of under-replication. Raises `UnderreplicationIncompatible`."""
-    record = tx.get(Topic.CLUSTER, LAYOUT)
+    record = tx.get(Table.CLUSTER, LAYOUT)
     if record is None:
-        tx.put(Topic.CLUSTER, LAYOUT, format_.LAYOUT)
+        tx.put(Table.CLUSTER, LAYOUT, format_.LAYOUT)
     elif record.data != format_.LAYOUT:
         format_.check_layout(record.data)
 
@@ -320,7 +320,7 @@ class Elected(EphemeralRecord):
     """A vote in the auditor election, which is the leadership while it is the lowest (implements `Leadership`)."""
 
     def __init__(self, link: StoreClient, key: str, session: int) -> None:
-        super().__init__(Topic.VOTES, key, session)
+        super().__init__(Table.VOTES, key, session)
         self._link = link
 
     async def resign(self) -> None:
@@ -350,7 +350,7 @@ class Election:
 
     async def current(self) -> BookieId | None:
         """Return the id of the elected auditor, or None if there are no votes."""
-        found = await self._link.read("auditor.current", lambda tx: tx.scan(Topic.VOTES, limit=1))
+        found = await self._link.read("auditor.current", lambda tx: tx.scan(Table.VOTES, limit=1))
         return BookieId(format_.parse_vote(found[0].data)) if found else None
 
     async def close(self) -> None:
@@ -365,12 +365,12 @@ class Election:
             for earlier in tried:
                 if earlier.is_ours(tx):
                     return earlier
-            last = tx.get(Topic.CLUSTER, VOTE_COUNTER)
+            last = tx.get(Table.CLUSTER, VOTE_COUNTER)
             number = int(last.data) + 1 if last is not None else 0
-            tx.put(Topic.CLUSTER, VOTE_COUNTER, b"%d" % number)
+            tx.put(Table.CLUSTER, VOTE_COUNTER, b"%d" % number)
             vote = Elected(self._link, f"{number:019d}", session)
             tried.append(vote)
-            tx.put(Topic.VOTES, vote.key, data, session=session)
+            tx.put(Table.VOTES, vote.key, data, session=session)
             return vote
 
         vote_ = await self._link.acquire("auditor.vote", vote)
@@ -383,15 +383,15 @@ class Election:
         def read(tx: Transaction) -> bool | None:
             if not vote.is_ours(tx):
                 return False
-            if tx.keys(Topic.VOTES, limit=1)[0] != vote.key:
+            if tx.keys(Table.VOTES, limit=1)[0] != vote.key:
                 return None
-            tx.put(Topic.CLUSTER, LAST_AUDITOR, text)
+            tx.put(Table.CLUSTER, LAST_AUDITOR, text)
             return True
 
         async def attempt() -> bool | None:
             return await self._link.change("auditor.look", read)
 
-        elected = await self._link.until("auditor.campaign", ((Topic.VOTES, None),), attempt)
+        elected = await self._link.until("auditor.campaign", ((Table.VOTES, None),), attempt)
         if not elected:
             self._link.session.drop(vote)
         return elected
@@ -403,7 +403,7 @@ class Election:
             mine = vote.is_ours(tx)
             return int(mine), mine
 
-        async with aclosing(self._link.follow("auditor.guard", Topic.VOTES, vote.key, read)) as following:
+        async with aclosing(self._link.follow("auditor.guard", Table.VOTES, vote.key, read)) as following:
             async for _, mine in following:
                 if not mine:
                     self._link.session.drop(vote)

@@ -52,7 +52,7 @@ class Ephemerals:
         self.sessions = [EphemeralSession(lambda _: zk, tasks, pacer)]
         """The driver's own session, and then the overflow sessions."""
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         """Create an ephemeral sequential node in a session with room for it (implements
         `RecordTree.create_ephemeral`)."""
         size = logged_size(f"{directory}/{name(_WIDEST_SESSION_ID)}{_SEQUENCE_NUMBER}")
@@ -62,7 +62,7 @@ class Ephemerals:
                     await self._open_session()
         session.reserved += size
         try:
-            return await session.enter(directory, name, data)
+            return await session.create_ephemeral(directory, name, data)
         finally:
             session.reserved -= size
 
@@ -126,15 +126,15 @@ class EphemeralSession:
     def lost(self) -> None:
         self.nodes.session_lost()
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         try:
-            return await self._enter(directory, name, data)
+            return await self._create(directory, name, data)
         except asyncio.CancelledError:
             if not self.zk.closed():
                 self._tasks.spawn(self._drop_forgotten(directory), name="drop-forgotten-node")
             raise
 
-    async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
+    async def _create(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperEphemeral:
         failures = 0
         while True:
             async with self._creating.setdefault(directory, asyncio.Lock()):
@@ -178,5 +178,5 @@ class ZooKeeperEphemeral:
         self._nodes = nodes
         self._owned = owned
 
-    async def leave(self) -> None:
+    async def release(self) -> None:
         await self._nodes.release(self._owned)

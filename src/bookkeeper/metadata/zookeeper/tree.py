@@ -16,8 +16,8 @@ from ...errors import (
 )
 from ..tree import (
     Create,
+    EphemeralNode,
     Listing,
-    Member,
     Node,
     Operation,
     RecordTree,
@@ -98,7 +98,11 @@ class ZooKeeperTree(RecordTree):
         try:
             if (known := self._long_listings.get((session, path))) is not None:
                 now = _listing((), (await self._zk.get(path, fresh=True))[1])
-                unchanged = (now.life, now.changes, now.stamp) == (known.life, known.changes, known.stamp)
+                unchanged = (now.parent_id, now.changes, now.write_id) == (
+                    known.parent_id,
+                    known.changes,
+                    known.write_id,
+                )
                 if unchanged and session == self._zk.session_id:
                     return known
             listing = _listing(*await self._zk.children(path))
@@ -151,7 +155,7 @@ class ZooKeeperTree(RecordTree):
         async def read() -> tuple[int, Node | None]:
             found = await subscription.data()
             node = None if found is None else _node(*found)
-            return (-1 if node is None else node.stamp), node
+            return (-1 if node is None else node.write_id), node
 
         async with aclosing(subscription.follow(read, self._pacer, path)) as following:
             async for node in following:
@@ -174,8 +178,8 @@ class ZooKeeperTree(RecordTree):
 
     # --- ephemeral nodes ---
 
-    async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
-        return await self._ephemerals.enter(check_path(directory), name, data)
+    async def create_ephemeral(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> EphemeralNode:
+        return await self._ephemerals.create_ephemeral(check_path(directory), name, data)
 
 
 def _node(data: bytes, stat: Stat) -> Node:

@@ -1,18 +1,12 @@
-"""Lines of tasks that wait for their turn.
+"""Queues of waiting tasks, which stay correct when a task is cancelled.
 
-Theory of operation
+The owner of a `WaitQueue` inspects the `first` task, and admits it when there is room. The lowest rank goes first, and
+equal ranks are first come, first served. A task stays `admitted`, with its place reserved, until it runs. A cancelled
+task leaves the queue or gives its place back, and the queue is served again, so no wake-up is lost.
 
-- A task that comes waits; the owner of the line looks at the `first` and admits it when there is room for it. First
-  come, first served; with ranks, the lowest rank first, and among equals who came first.
-- One that is admitted has its turn when its task runs again. Until then it is still `admitted`: a place is taken for
-  it, and no other may have it.
-- Cancellation is where such lines go wrong. One that is cancelled while it waits leaves the line at once. One that is
-  cancelled after it was admitted gives the place back. In both cases the line is served again, so the turn goes to the
-  next and is never lost.
-
-`OneByOne` is such a line for what its members take or do not take when their turn comes: a woken task may find that it
-needs nothing any more. One at a time is admitted. It has the rest of its turn of the loop to take what it wants; then
-the next is looked at. So no member takes anything away from another one, and none has to wake the next.
+`OneByOne` is for tasks that may find that they need nothing once they are woken. It admits one task at a time, which
+has the rest of that loop iteration to take what it wants. So no task takes what another was admitted for, and none has
+to wake the next.
 """
 
 from __future__ import annotations
@@ -64,7 +58,7 @@ class WaitQueue(Generic[T]):
             self.admitted.pop(place, None)
 
     def first(self) -> T | None:
-        """The ticket of the one whose turn is next; None when none waits."""
+        """Return the ticket of the next task, or None if none waits."""
         line = self._line
         while line:
             ticket = self.waiting.get(line[0][2])
@@ -93,27 +87,27 @@ class WaitQueue(Generic[T]):
 class OneByOne(Generic[T]):
     """See the module. `T` says what a task waits for; it is never None."""
 
-    __slots__ = ("_closed", "_has_turn", "_line", "_may_go")
+    __slots__ = ("_closed", "_line", "_may_go", "_running")
 
     def __init__(self, may_go: Callable[[T], bool]) -> None:
         """`may_go`: whether there is now what the first in the line waits for."""
         self._may_go = may_go
         self._line: WaitQueue[T] = WaitQueue(self.serve)
-        self._has_turn = False  # one runs that was admitted; _turn_over is scheduled
+        self._running = False  # an admitted task is running, and `_end_iteration` is scheduled
         self._closed: Callable[[], BaseException] | None = None
 
     @property
-    def in_turn(self) -> bool:
-        """Whether what runs now is one that was admitted, in its turn."""
-        return self._has_turn
+    def is_running(self) -> bool:
+        """Whether an admitted task has resumed in this loop iteration."""
+        return self._running
 
     @property
     def busy(self) -> bool:
-        """Whether a task waits, or was admitted and has not had its turn."""
+        """Whether a task waits, or was admitted and has not resumed yet."""
         return bool(self._line.waiting or self._line.admitted)
 
     async def wait(self, ticket: T) -> None:
-        """Return when the task may go and it is its turn, which lasts until it waits for something else.
+        """Wait until the task is first and may proceed. No other task is admitted before its next `await`.
 
         Raises what `close` was given.
         """
@@ -123,28 +117,27 @@ class OneByOne(Generic[T]):
         while not self._may_go(ticket):  # taken by what does not wait here
             self._raise_if_closed()
             await line.wait(ticket, 0)  # first in the line again
-        self._has_turn = True
-        asyncio.get_running_loop().call_soon(self._turn_over)
+        self._running = True
+        asyncio.get_running_loop().call_soon(self._end_iteration)
 
     def _raise_if_closed(self) -> None:
         if self._closed is not None:
             raise self._closed()
 
-    def _turn_over(self) -> None:
-        self._has_turn = False
+    def _end_iteration(self) -> None:
+        self._running = False
         self.serve()
 
     def serve(self) -> None:
         """Admit the first if it may go. To be called whenever there may be something."""
         line = self._line
-        if self._has_turn or line.admitted:
+        if self._running or line.admitted:
             return
         first = line.first()
         if first is not None and self._may_go(first):
             line.admit()
 
     def close(self, error: Callable[[], BaseException]) -> None:
-        """Each that waits, or would have to from now on, gets an error of its own. One that was admitted has its turn
-        still, if it may go."""
+        """Fail all current and future waits, each with its own error. An admitted task still proceeds if it may."""
         self._closed = error
         self._line.close(error)

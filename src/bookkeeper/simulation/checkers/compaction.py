@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import attrgetter
 
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.records.store import Topic
+from ...metadata.records.store import Table
 from ...streams.compaction_policy import CompactionPolicy
 from ...streams.formats.keyed import KeyedRecord
 from ...streams.formats.segment import SegmentMetadata, Truncation
@@ -130,7 +130,7 @@ class CompactionChecker:
             log.acknowledged = {at: record for at, record in old.acknowledged.items() if at in same}
             if not stream.doomed and len(log.removed_at) < len(old.removed_at):
                 self._world.sometimes("compaction: undone by a restore")
-        found = filter(None, map(LEDGER_RECORD.search, self._cluster.store.records(Topic.TREE)))
+        found = filter(None, map(LEDGER_RECORD.search, self._cluster.store.records(Table.TREE)))
         self._created &= self._in_use() | {int(match[1]) for match in found}  # a backup omits intents
         self.in_grace.clear()
 
@@ -145,7 +145,7 @@ class CompactionChecker:
 
     def _ledger_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
         suffix = f"/{INTENTS}/{now.ledger_id}"
-        for key, record in self._cluster.store.records(Topic.TREE).items() if before is None else ():
+        for key, record in self._cluster.store.records(Table.TREE).items() if before is None else ():
             if key.endswith(suffix) and Intent.decode(record.data, key).stream in self._names:
                 self._created.add(now.ledger_id)
 

@@ -8,7 +8,7 @@ from ...errors import CorruptMetadata
 from ...metadata.formats.ledger import parse
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.memory import MemoryStore
-from ...metadata.records.store import Record, Topic
+from ...metadata.records.store import Record, Table
 from ...types import BookieId, LedgerState
 from .history import History, Violation
 
@@ -38,11 +38,11 @@ class MetadataChecker:
 
     def restored(self, store: MemoryStore) -> None:
         """Accept the store's current records as the new baseline, after a restore from a backup."""
-        records = store.records(Topic.LEDGERS)
+        records = store.records(Table.LEDGERS)
         self._last = {int(key): (record.version, parse(record.data, int(key))) for key, record in records.items()}
 
-    def _changed(self, topic: Topic, key: str, record: Record | None) -> None:
-        if topic is not Topic.LEDGERS:
+    def _changed(self, table: Table, key: str, record: Record | None) -> None:
+        if table is not Table.LEDGERS:
             return
         try:
             if record is None:

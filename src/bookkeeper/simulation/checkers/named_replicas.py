@@ -13,7 +13,7 @@ from ...bookie.bookie import Bookie
 from ...errors import BookKeeperError, NoLedgerError
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.ledgers import ledger_key
-from ...metadata.records.store import Topic
+from ...metadata.records.store import Table
 from ...quorum.distribution import Distribution
 from ..world.cluster import SimulatedCluster
 from .history import History, Violation
@@ -97,7 +97,7 @@ class NamedReplicaChecker:
             or self._metadata.current(ledger_id) is not metadata
             or self._history.is_deleted(ledger_id)
             or bookie.storage.is_limbo(ledger_id)
-            or ledger_key(ledger_id) in self._cluster.store.records(Topic.MARKS)
+            or ledger_key(ledger_id) in self._cluster.store.records(Table.MARKS)
         )
 
     def _expected(self, name: str, metadata: LedgerMetadata) -> set[int]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.records.store import Record, Topic
+from ...metadata.records.store import Record, Table
 from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ...streams.names.pages import segment_records
 from ...streams.tags import ledger_ids
@@ -82,7 +82,7 @@ class RecordChecker:
         self.listeners: list[Callable[[], None]] = []
         """Called after streams or segments have changed, or a ledger was deleted. They may raise `Violation`."""
         self.on_restore: Callable[[], None] = lambda: None
-        self._by_stamp: dict[int, Stream] = {}
+        self._by_id: dict[int, Stream] = {}
         self._records: dict[bytes, StreamRecord] = {}
         self._segments: dict[int, Segment] = {}
         self._visible: set[int] = set()
@@ -144,13 +144,13 @@ class RecordChecker:
             and record.segment.number >= stream.truncated_before
         ]
 
-    def restored(self, stamps: Mapping[str, int]) -> None:
-        """Follow a restore of the metadata. `stamps` has the stamp that each stream had in the backup, by name.
+    def restored(self, ids: Mapping[str, int]) -> None:
+        """Follow a restore of the metadata. `ids` has the id that each stream had in the backup, by name.
 
         Records are given up if their segment is newer than the backup, or was truncated or deleted since.
         """
         kept = {record for stream in self.streams.values() for record in self.live(stream)}
-        self.streams = {name: self._by_stamp[stamp] for name, stamp in stamps.items()}
+        self.streams = {name: self._by_id[stream_id] for name, stream_id in ids.items()}
         self._segments, self._visible = {}, set()
         self._ends = {
             ledger_id: end
@@ -160,7 +160,7 @@ class RecordChecker:
         self._read_store()
         for record in kept:  # a ledger that merging has replaced since the backup is needed again
             record.segment = record.segment and self._segments.get(record.segment.ledger_id, record.segment)
-        for stream in self._by_stamp.values():
+        for stream in self._by_id.values():
             stream.records, stream.committed = [record for record in self.live(stream) if record in kept], 0
         kept = {record for stream in self.streams.values() for record in stream.records}
         for record in self._records.values():
@@ -182,17 +182,17 @@ class RecordChecker:
         if now.closed:
             self._ends[now.ledger_id] = now.last_entry_id
 
-    def _changed(self, topic: Topic, key: str, record: Record | None) -> None:
+    def _changed(self, table: Table, key: str, record: Record | None) -> None:
         if self._next_listener is not None:
-            self._next_listener(topic, key, record)
+            self._next_listener(table, key, record)
         try:
-            if topic is Topic.LEDGERS:
+            if table is Table.LEDGERS:
                 for segment in self._segments.values():
                     if segment.stored_in == int(key):
                         self._check_segment(segment.ledger_id)
                 if record is None:
                     self._notify()
-            elif topic is Topic.TREE and self._seen.get(key) is not record and KEY.fullmatch(key):
+            elif table is Table.TREE and self._seen.get(key) is not record and KEY.fullmatch(key):
                 before = self._visible
                 moved = self._read_store()
                 for ledger_id in sorted(before - self._visible | moved):
@@ -208,7 +208,7 @@ class RecordChecker:
     def _read_store(self) -> set[int]:
         """Catch up with one transaction, and return the original ledgers of the segments that it moved to another. If
         it removed a stream and added another, it was a rename."""
-        self._seen = self._cluster.store.records(Topic.TREE)
+        self._seen = self._cluster.store.records(Table.TREE)
         found = [(match, record) for key, record in self._seen.items() if (match := KEY.fullmatch(key))]
         roots = {match["stream"]: record for match, record in found if not match["segment"]}
         removed = [self.streams.pop(name) for name in [*self.streams] if name not in roots]
@@ -217,7 +217,7 @@ class RecordChecker:
                 max_age = self.retention_at_creation.get(name)
                 self.streams[name] = removed.pop() if removed else Stream(name, max_age=max_age)
             self.streams[name].name, self.streams[name].segments = name, []
-            self._by_stamp[record.version] = self.streams[name]
+            self._by_id[record.version] = self.streams[name]
         self._visible, moved = set(), set()
         for match, record in found:
             for data in segment_records(match["segment"], record.data) if match["segment"] else ():

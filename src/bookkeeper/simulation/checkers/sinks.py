@@ -17,7 +17,7 @@ import re
 from collections.abc import Sequence
 
 from ...metadata.memory import MemoryStore
-from ...metadata.records.store import Record, Topic
+from ...metadata.records.store import Record, Table
 from ...spark.writing.tasks import TaskResult
 from ...streams.formats.segment import decode_segment
 
@@ -65,16 +65,16 @@ class SinkChecker:
         if not counted:
             self._uncounted.add(run)
 
-    def _changed(self, topic: Topic, key: str, record: Record | None) -> None:
+    def _changed(self, table: Table, key: str, record: Record | None) -> None:
         if self._next_listener is not None:
-            self._next_listener(topic, key, record)
-        if topic is Topic.LEDGERS and record is None and int(key) in self.published:
+            self._next_listener(table, key, record)
+        if table is Table.LEDGERS and record is None and int(key) in self.published:
             self.violations.append(f"ledger {int(key)} was deleted, and is published")
-        elif topic is Topic.TREE and SEGMENT.fullmatch(key):
+        elif table is Table.TREE and SEGMENT.fullmatch(key):
             self._segment(key, record)
-        elif topic is Topic.TREE and record is not None and (token := TOKEN.fullmatch(key)):
+        elif table is Table.TREE and record is not None and (token := TOKEN.fullmatch(key)):
             self._runs.setdefault(int(token[2]), token[1])
-        elif topic is Topic.TREE and (sink := MARKER.fullmatch(key)) and record is not None and record.data:
+        elif table is Table.TREE and (sink := MARKER.fullmatch(key)) and record is not None and record.data:
             self._marker(sink[1], json.loads(record.data))
 
     def _segment(self, key: str, record: Record | None) -> None:
@@ -90,12 +90,12 @@ class SinkChecker:
             self.violations.append(f"ledger {ledger} is published, but the driver did not accept its attempt")
         elif run not in self._uncounted and run not in self._staged_runs():
             self.violations.append(f"ledger {ledger} is published, but no marker names its run")
-        if f"{ledger}" not in {str(int(each)) for each in self._store.records(Topic.LEDGERS)}:
+        if f"{ledger}" not in {str(int(each)) for each in self._store.records(Table.LEDGERS)}:
             self.violations.append(f"ledger {ledger} is published, and does not exist")
 
     def _staged_runs(self) -> set[str]:
         """Return the id of each sink's latest attempt to commit a batch, as stored in the metadata store."""
-        records = self._store.records(Topic.TREE)
+        records = self._store.records(Table.TREE)
         return {json.loads(each.data)["staged"] for key, each in records.items() if MARKER.fullmatch(key) and each.data}
 
     def _marker(self, sink: str, marker: dict[str, str]) -> None:
@@ -104,7 +104,7 @@ class SinkChecker:
             self.violations.append(f"sink {sink} passed from query {self._queries[sink]} to {query}")
         self._queries[sink] = query
         if marker["state"] == "done":
-            records = self._store.records(Topic.TREE)
+            records = self._store.records(Table.TREE)
             segments = [decode_segment(record.data) for key, record in records.items() if SEGMENT.fullmatch(key)]
             there = sum(each.records for each in segments if self._runs.get(each.ledger_id) == marker["staged"])
             wanted = self._records.get(marker["staged"], 0)

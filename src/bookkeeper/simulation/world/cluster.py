@@ -21,7 +21,7 @@ from ...client.client import BookKeeper, connect
 from ...config import ClientConfiguration, ServerConfiguration
 from ...errors import ServiceUnavailable
 from ...metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from ...metadata.records.store import PERMANENT, Record, Topic, Transaction
+from ...metadata.records.store import PERMANENT, Record, Table, Transaction
 from ...peers import ClientPeers
 from ...runtime import Runtime
 from ...types import BookieId
@@ -309,7 +309,7 @@ class SimulatedCluster:
         """Kill a bookie, empty its disk and delete its cookie, as `bookieformat -d` does."""
         self.machine(name).kill()
         self.machine(name).disk.wipe()
-        self.store.transact(lambda tx: tx.delete(Topic.COOKIES, self.bookie_id(name)))
+        self.store.transact(lambda tx: tx.delete(Table.COOKIES, self.bookie_id(name)))
 
     def use_replicas(self) -> Replicas:
         """Make metadata drivers created from now on read ledger metadata from store replicas that can lag."""
@@ -327,11 +327,11 @@ class SimulatedCluster:
             driver.ledgers = ReplicaLedgers(driver.ledgers, self.replicas, name)  # type: ignore[assignment]
         return driver
 
-    def snapshot_metadata(self) -> dict[Topic, list[Record]]:
+    def snapshot_metadata(self) -> dict[Table, list[Record]]:
         """Return a backup of the metadata store's persistent records. Ephemeral records are left out."""
-        return {topic: [r for r in self.store.records(topic).values() if r.session == PERMANENT] for topic in Topic}
+        return {table: [r for r in self.store.records(table).values() if r.session == PERMANENT] for table in Table}
 
-    def restore_metadata(self, snapshot: Mapping[Topic, list[Record]]) -> None:
+    def restore_metadata(self, snapshot: Mapping[Table, list[Record]]) -> None:
         """Restore the metadata store from a snapshot, and expire the clients' and bookies' sessions. The records get
         new versions.
 
@@ -339,10 +339,10 @@ class SimulatedCluster:
         """
 
         def restore(tx: Transaction) -> None:
-            for topic, records in snapshot.items():
-                tx.clear(topic)
+            for table, records in snapshot.items():
+                tx.clear(table)
                 for record in records:
-                    tx.put(topic, record.key, record.data)
+                    tx.put(table, record.key, record.data)
 
         for name in self._drivers:
             self.expire_session(name)

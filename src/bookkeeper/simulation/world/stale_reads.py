@@ -16,7 +16,7 @@ from ...metadata.formats.ledger import parse
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.memory import MemoryStore
 from ...metadata.records.ledgers import ledger_key
-from ...metadata.records.store import Record, Topic
+from ...metadata.records.store import Record, Table
 from .world import World
 
 T = TypeVar("T")
@@ -34,11 +34,11 @@ class Replicas:
 
     def lag(self, machine: str) -> None:
         """Let `machine` read stale metadata: its replica stops following the changes that other machines make."""
-        self._frozen.setdefault(machine, self._store.records(Topic.LEDGERS))
+        self._frozen.setdefault(machine, self._store.records(Table.LEDGERS))
 
     def sync(self, machine: str) -> None:
         if machine in self._frozen:
-            self._frozen[machine] = self._store.records(Topic.LEDGERS)
+            self._frozen[machine] = self._store.records(Table.LEDGERS)
 
     def heal(self) -> None:
         """Bring all simulated replicas of the metadata store up to date, and end their lag."""
@@ -49,7 +49,7 @@ class Replicas:
         date."""
         key = ledger_key(ledger_id)
         record = self._frozen.get(machine, {}).get(key)
-        if record is None or record == self._store.records(Topic.LEDGERS).get(key):
+        if record is None or record == self._store.records(Table.LEDGERS).get(key):
             return None
         self._world.sometimes(STALE_READ)
         return record

@@ -2,8 +2,8 @@
 
 - An under-replication mark cannot name entries, and replication workers check only the ends of fragments. So tasks do
   the repair themselves, with autorecovery's code and under its locks.
-- A running bookie receives only the affected entries, from good replicas (`Repair.mend`). If it refuses them, its share
-  of the fragment moves to another bookie.
+- A running bookie receives only the affected entries, from good replicas (`Repair.rewrite`). If it refuses them, its
+  share of the fragment moves to another bookie.
 - An unreachable bookie may return, so its ledgers are only marked under-replicated, and autorecovery decides.
 - An entry without a good replica is reported as lost and left unchanged.
 - One task handles all findings of a ledger, and takes its lock again after every `FINDINGS_AT_ONCE`.
@@ -258,7 +258,7 @@ class _LedgerRepair:
             return "superseded"
         index = fragment.ensemble.index(finding.bookie)
         try:
-            await self._copy_readable(finding, partial(self._repairs.repair.mend, metadata, fragment, index))
+            await self._copy_readable(finding, partial(self._repairs.repair.rewrite, metadata, fragment, index))
         except (ReadError, MetadataError):
             raise
         except BKError:

@@ -121,7 +121,7 @@ class Publication:
             now_ms = self._latest_ms()
             new = {each.number: _dated(each, now_ms) for each in segments}
             changes = [guard, mark.write(), *self._pages(named, new), *self._moves(segments, now_ms, grace)]
-            if (half := len(segments) // 2) and not self._tree.limits.hold(changes):
+            if (half := len(segments) // 2) and not self._tree.limits.fits(changes):
                 await self.publish(segments[:half], grace, check)
                 return await self.publish(segments[half:], grace, check)
             try:

@@ -22,7 +22,7 @@ from enum import Enum
 from functools import partial
 
 from ...errors import LockError, MetadataError, NoSuchRecord, NotOwnerError, StreamError
-from ...metadata.tree import Check, Member, Operation, RecordTree
+from ...metadata.tree import Check, EphemeralNode, Operation, RecordTree
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
 from .members import Identity, identity, in_order, member_prefix
@@ -59,7 +59,7 @@ class LogLock:
         self._undoing: asyncio.Task[None] | None = None
         self._releasing: asyncio.Task[None] | None = None
         self._tasks = TaskScope(runtime, "stream-lock")
-        self._member: Member | None = None
+        self._member: EphemeralNode | None = None
         self._former: set[Identity] = set()
         """This lock's identities in expired sessions."""
         self._taken: NotOwnerError | None = None
@@ -78,7 +78,7 @@ class LogLock:
         return self.state is LockState.HELD and self._member is not None and not self._member.lost.is_set()
 
     @property
-    def member(self) -> Member:
+    def member(self) -> EphemeralNode:
         """This client's ephemeral lock node. Raises `NotOwnerError` if the lock was lost, `LockError` if not held."""
         self.check()
         assert self._member is not None
@@ -147,7 +147,7 @@ class LogLock:
 
     # --- acquiring ---
 
-    async def _take(self, timeout: float | None) -> Member:
+    async def _take(self, timeout: float | None) -> EphemeralNode:
         if timeout == 0 and (owner := await self._owner()) is not None and owner not in self._former:
             raise self._taken_by(owner)
         member = await self._enter()
@@ -162,10 +162,12 @@ class LogLock:
                 raise self._taken_by(await self._owner()) from None
             raise
 
-    async def _enter(self) -> Member:
+    async def _enter(self) -> EphemeralNode:
         """Create this client's ephemeral lock node. If the call is cancelled, delete the node in the background,
         because the metadata store's own clean-up takes seconds."""
-        request = self._tree.enter(self._directory, partial(member_prefix, self._client), self._client.encode())
+        request = self._tree.create_ephemeral(
+            self._directory, partial(member_prefix, self._client), self._client.encode()
+        )
         entering = self._runtime.spawn(request, name="stream-lock:enter")
 
         async def undo() -> None:
@@ -178,13 +180,13 @@ class LogLock:
             self._undoing = self._runtime.spawn(undo(), name="stream-lock:undo")
             raise
 
-    async def _leave(self, member: Member) -> None:
+    async def _leave(self, member: EphemeralNode) -> None:
         try:
-            await member.leave()
+            await member.release()
         except MetadataError as error:
             log.warning("could not leave lock %s; it is released when the session ends: %s", self._directory, error)
 
-    async def _until_first(self, member: Member, *, wait: bool) -> None:
+    async def _until_first(self, member: EphemeralNode, *, wait: bool) -> None:
         own = member.path.rpartition("/")[2]
         while True:
             members = await self._members()
@@ -204,7 +206,7 @@ class LogLock:
                 continue  # it has left just now
             await self._until_gone(f"{self._directory}/{ahead[-1]}", member)
 
-    async def _until_gone(self, path: str, member: Member) -> None:
+    async def _until_gone(self, path: str, member: EphemeralNode) -> None:
         """Wait until the node at `path` is deleted. Raises `LockError` if this client's lock node expires first."""
         async with asyncio.TaskGroup() as group:
             waiting = [group.create_task(self._gone(path)), group.create_task(member.lost.wait())]
@@ -243,7 +245,7 @@ class LogLock:
 
     # --- reacquiring ---
 
-    async def _keep(self, member: Member) -> None:
+    async def _keep(self, member: EphemeralNode) -> None:
         """Reacquire the lock after each lost session, until another client owns it."""
         pauses = Pauses(BACKOFF)
         while True:
@@ -269,7 +271,7 @@ class LogLock:
                 pauses.reset()
                 self.on_change()
 
-    async def _validate(self, member: Member, pauses: Pauses) -> None:
+    async def _validate(self, member: EphemeralNode, pauses: Pauses) -> None:
         """Check with the `validate` callback that a lock reacquired after a lost session is still safe to use.
         Transient errors are retried while the lock is held, and any other error releases it."""
         try:

@@ -29,7 +29,7 @@ from ...errors import (
     StreamNotFoundError,
 )
 from ...metadata.api import Versioned
-from ...metadata.tree import Check, Create, Delete, Member, Node, Operation, RecordTree, Write
+from ...metadata.tree import Check, Create, Delete, EphemeralNode, Node, Operation, RecordTree, Write
 from ...metadata.walking import concurrently
 from .naming import is_reserved, stream_name
 from .pages import segment_records
@@ -65,8 +65,8 @@ class LogRecords:
     """The ledger allocated for a segment that has not been started."""
     life: int = 0
     """Differs between streams that had the same name."""
-    layout_stamp: int = 0
-    """The stamp of the layout version record. It identifies the stream too, and that record also shows a rename."""
+    layout_write_id: int = 0
+    """The write id of the layout version record. It identifies the stream too, and that record shows a rename."""
 
     def check_life(self, life: int | None) -> None:
         """Raise `StreamNotFoundError` if the stream was deleted and recreated since its identity `life` was read."""
@@ -124,8 +124,8 @@ class Logs:
             Versioned(parse_max_segment(segments.data, paths.segments), segments.version),
             Versioned(parse_max_txid(txid.data), txid.version),
             Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
-            root.stamp,
-            version.stamp,
+            root.write_id,
+            version.write_id,
         )
 
     async def max_segment(self, name: str) -> int:
@@ -173,7 +173,7 @@ class Logs:
     async def delete(
         self,
         name: str,
-        lock: Member,
+        lock: EphemeralNode,
         *,
         ledger_of: Callable[[bytes], int],
         delete_ledger: DeleteLedger,
@@ -219,7 +219,7 @@ class Logs:
         except (RecordNotEmpty, NoSuchRecord):
             return
 
-    async def rename(self, old: str, new: str, lock: Member, also: Sequence[Operation] = ()) -> None:
+    async def rename(self, old: str, new: str, lock: EphemeralNode, also: Sequence[Operation] = ()) -> None:
         """Rename a stream, keeping its subscribers. The caller must hold the stream's write lock. `also` lists extra
         metadata operations for the rename's final transaction. Raises `StreamNotFoundError`, `StreamExistsError`,
         `LockError`."""
@@ -238,7 +238,7 @@ class Logs:
             await self._drop_name(source)
 
     async def _start_rename(
-        self, source: LogPaths, target: LogPaths, lock: Member, intent: bytes, also: Sequence[Operation]
+        self, source: LogPaths, target: LogPaths, lock: EphemeralNode, intent: bytes, also: Sequence[Operation]
     ) -> bool:
         """Rename a stream in one metadata transaction and return True. If that transaction would be too large, only
         flag the old and new names as being renamed, and return False."""
@@ -255,7 +255,7 @@ class Logs:
             records = await self._unused(source, lock)
         changes: list[Operation] = [*map(Create, missing), await self._end_of_truncation(source, records)]
         whole = [*changes, *_moves(source, target, records), *also]
-        if self._tree.limits.hold(whole):
+        if self._tree.limits.fits(whole):
             await self._tree.commit(whole)
             return True
         skeleton = target.records() | {target.version: intent}
@@ -265,12 +265,14 @@ class Logs:
         await self._tree.commit(changes)
         return False
 
-    async def _finish_rename(self, source: LogPaths, target: LogPaths, lock: Member, also: Sequence[Operation]) -> None:
+    async def _finish_rename(
+        self, source: LogPaths, target: LogPaths, lock: EphemeralNode, also: Sequence[Operation]
+    ) -> None:
         segments = _oldest_first(source, await self._unused(source, lock))
         count = MOVED_AT_ONCE
         while segments:
             step = [Check(lock.path), *_moves(source, target, segments[:count])]
-            if count > 1 and not self._tree.limits.hold(step):
+            if count > 1 and not self._tree.limits.fits(step):
                 count //= 2
                 continue
             await self._tree.commit(step)
@@ -284,7 +286,7 @@ class Logs:
                 last.append(Write(change.path, LAYOUT_VERSION if change.path == target.version else change.data))
         await self._tree.commit([*last, *also])
 
-    async def _unused(self, paths: LogPaths, lock: Member) -> list[tuple[str, Node]]:
+    async def _unused(self, paths: LogPaths, lock: EphemeralNode) -> list[tuple[str, Node]]:
         """Check that no other client uses a stream and `lock` is still held, and return the stream's metadata nodes.
         Raises `LockError` if either check fails."""
         records = await self._below(paths)
@@ -296,7 +298,7 @@ class Logs:
             raise LockError(f"the lock of stream {paths.name} was lost with the metadata session; try again")
         return records
 
-    async def _removal(self, paths: LogPaths, lock: Member) -> list[Operation]:
+    async def _removal(self, paths: LogPaths, lock: EphemeralNode) -> list[Operation]:
         """Return the operations that delete a stream's metadata. Raises `LockError` if another client is using it."""
         records = await self._unused(paths, lock)
         removal: list[Operation] = [Delete(path, node.version) for path, node in reversed(records)]
@@ -308,7 +310,7 @@ class Logs:
         If the position's metadata node is missing, it is created first. Otherwise a client could create the node just
         before the stream is deleted, and then truncate a new stream that reuses the deleted stream's name.
         """
-        mark = paths.truncation(records[0][1].stamp)
+        mark = paths.truncation(records[0][1].write_id)
         await self._tree.make(mark)
         return Delete(mark)
 

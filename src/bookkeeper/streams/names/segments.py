@@ -189,7 +189,11 @@ class SegmentList(Generic[S]):
             return
         names = set(listing.names) if self._known or self._pages else set()
         self._pages = {name: page for name, page in self._pages.items() if name in names}
-        if last is None or last.life != listing.life or _differing(names, last.names) != listing.changes - last.changes:
+        if (
+            last is None
+            or last.parent_id != listing.parent_id
+            or _differing(names, last.names) != listing.changes - last.changes
+        ):
             self._known.clear()  # a name that both listings have may have been replaced
         for name in [name for name in self._known if name not in names]:
             del self._known[name]

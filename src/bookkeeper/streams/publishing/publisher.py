@@ -226,7 +226,7 @@ class Publisher:
             return None
         marker = self._marker(order.key, run, streams, now_ms)
         operations += self._closing(order, marker, run)
-        if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.hold(operations):
+        if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.fits(operations):
             await self._tree.commit(operations)
             return Published(False, streams)
         if order.supersede:
@@ -323,7 +323,7 @@ class Publisher:
         path = f"{self._namespace}/{'x' * longest}/<default>/ledgers/logrecs_{0:018d}"
         each: list[Operation] = [Create(path, bytes(200)), Delete(token_path(run, 0))]
         spare: list[Operation] = [Write(path, bytes(30)), Write(path, bytes(30)), Write(path, bytes(4096))]
-        return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
+        return self._tree.limits.fits(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
     async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
         """Complete a sink's commit that spans several metadata transactions; return whether it was incomplete.

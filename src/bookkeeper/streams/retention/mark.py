@@ -74,7 +74,7 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
         root = await tree.get(paths.root, fresh=True)
         if root is None:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
-        path = paths.truncation(root.stamp)
+        path = paths.truncation(root.write_id)
         node = await tree.get(path, fresh=True)
         if node is not None:
             return _mark(path, node)
@@ -82,7 +82,7 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
         if layout is None:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
         check_layout(layout.data, paths)
-        if (again := await tree.get(paths.root)) is None or again.stamp != root.stamp:
+        if (again := await tree.get(paths.root)) is None or again.write_id != root.write_id:
             continue  # the layout may be a later stream's, and must not bring this one's record back
         await tree.make(parent_of(path))
         try:
@@ -96,7 +96,7 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
     root = await tree.get(paths.root)
     if root is None:
         raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
-    path = paths.truncation(root.stamp)
+    path = paths.truncation(root.write_id)
     node = await tree.get(path, fresh=True)
     return None if node is None else _mark(path, node)
 

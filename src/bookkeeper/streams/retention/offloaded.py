@@ -73,7 +73,7 @@ class OffloadIndex:
         root = await self._tree.get(self._paths.root, fresh=True)
         if root is None:
             raise StreamNotFoundError(f"there is no stream {self._paths.name} in {self._paths.namespace}")
-        return root.stamp
+        return root.write_id
 
     async def load(self, within: range | None = None) -> Mapping[int, Offloaded]:
         """Return the offloaded segments that are not fully truncated, by ascending segment number.

@@ -80,7 +80,7 @@ async def _move(
 ) -> None:
     move: list[Operation] = [mark.unchanged, *map(Delete, records), create_page(paths, segments)]
     half = len(records) // 2
-    if half and not tree.limits.hold(move):
+    if half and not tree.limits.fits(move):
         await _move(tree, paths, mark, records[:half], segments[:half])
         await _move(tree, paths, mark, records[half:], segments[half:])
     else:

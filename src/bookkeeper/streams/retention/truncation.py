@@ -185,7 +185,7 @@ class Truncation:
         batch: list[Operation] = [mark.unchanged]
         for record in changes:
             both: list[Operation] = [Delete(record.path), record]
-            if len(batch) > 2 * MARKED_AT_ONCE or not self._tree.limits.hold([*batch, *both]):
+            if len(batch) > 2 * MARKED_AT_ONCE or not self._tree.limits.fits([*batch, *both]):
                 await self._tree.commit(batch)
                 batch = [mark.unchanged]
             batch += both

@@ -75,7 +75,7 @@ MAX_REPLICAS = 16
 
 MAX_ATTEMPTS = 100
 CONCURRENT_STREAMS = 32
-NAMES_PER_TURN = 256
+NAMES_PER_ITERATION = 256
 LOCK_SECONDS = 15.0
 
 OFFSETS_RETENTION = RetentionPolicy(RetentionMode.EXPLICIT, max_age=7 * 86400.0)
@@ -143,9 +143,9 @@ class Topics:
         whose stream was deleted or replaced, and new topics that could be registered for existing streams."""
         stale: dict[str, Topic] = {}
         found: dict[str, Topic] = {}
-        for start in range(0, len(names), NAMES_PER_TURN):
+        for start in range(0, len(names), NAMES_PER_ITERATION):
             await asyncio.sleep(0)
-            part = await self._survey_part(stored, names[start : start + NAMES_PER_TURN])
+            part = await self._survey_part(stored, names[start : start + NAMES_PER_ITERATION])
             stale |= part[0]
             found |= part[1]
         return stale, found

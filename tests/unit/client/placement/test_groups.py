@@ -130,7 +130,7 @@ async def test_repair_stays_in_the_groups_and_waits_if_they_have_no_spare(cluste
     for repaired in (1, 0):
         record = await client.get_versioned_metadata(writer.id)
         await cluster.unregister(cluster.by_id(record.value.ensembles[0][0]))
-        repair.standing.invalidate()
+        repair.bookie_cache.invalidate()
         assert await repair.repair(mover, record.value, await repair.damages(record.value, 0, 0)) == repaired
         assert members(await client.get_ledger_metadata(writer.id)) < cluster.gold
     assert "gold (1 writable bookie, ensemble size 2)" in (await findings(cluster.uri))["small-groups"]["what"]

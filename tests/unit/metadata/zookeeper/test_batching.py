@@ -208,14 +208,14 @@ async def test_members_of_different_directories_are_created_concurrently(cluster
         return await create(*arguments, **options)
 
     driver.zk.create_sequential = create_together
-    assert not failures(await each(lambda n: driver.tree.enter(f"{cluster.root}/{n}", lambda _: "member-")))
+    assert not failures(await each(lambda n: driver.tree.create_ephemeral(f"{cluster.root}/{n}", lambda _: "member-")))
 
 
 async def test_requests_that_exceed_one_write_are_all_sent_in_order(cluster, driver):
     await each(lambda n: driver.tree.create(f"{cluster.root}/{n}", bytes([n]) * (WRITE_BYTES // 3)))
     absent, *nodes = await driver.tree.get_many([f"{cluster.root}/{n}" for n in (0, *IDS)])
     assert absent is None
-    assert [node.data[-1] for node in sorted(nodes, key=lambda node: node.stamp)] == list(IDS)
+    assert [node.data[-1] for node in sorted(nodes, key=lambda node: node.write_id)] == list(IDS)
 
 
 @pytest.mark.long

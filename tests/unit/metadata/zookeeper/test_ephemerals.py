@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.walking import gather_bounded
-from bookkeeper.metadata.zookeeper import members
+from bookkeeper.metadata.zookeeper import ephemerals
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
 from tests.support.scale import scaled
 from tests.support.zookeeper import expire_session, zookeeper_driver
@@ -22,7 +22,7 @@ async def enter(driver, directory, count, length=200):
 
     async def one(number):
         await driver.tree.make(path := f"{directory}/{number}")
-        return await driver.tree.enter(path, lambda session: f"{'é' * (length // 2)}-{session}-")
+        return await driver.tree.create_ephemeral(path, lambda session: f"{'é' * (length // 2)}-{session}-")
 
     await driver.tree.make(directory)
     return await gather_bounded(one, range(count), 200)
@@ -53,7 +53,7 @@ async def test_members_fill_one_session_after_another_and_reuse_its_room(cluster
         assert f"-{member.session}-" in member.path
         sizes[member.session] += len(member.path.encode()) + 4
     assert (len(sizes), max(sizes.values()) < LIMIT) == (4, True)
-    await asyncio.gather(*(member.leave() for member in held))
+    await asyncio.gather(*(member.release() for member in held))
     held = await enter(driver, f"{cluster.root}-locks", 40)
     assert {member.session for member in held} == set(sizes)
     await driver.close()
@@ -74,10 +74,10 @@ async def test_an_expired_session_loses_only_its_own_members(cluster, index):
 
 
 async def test_the_number_of_sessions_is_bounded(cluster, monkeypatch):
-    monkeypatch.setattr(members, "MAX_SESSIONS", 2)
+    monkeypatch.setattr(ephemerals, "MAX_SESSIONS", 2)
     driver = await cluster.init(zkJuteMaxBuffer=LIMIT)
     first, _ = await enter(driver, f"{cluster.root}-locks", 2, 2000)
     with pytest.raises(ServiceUnavailable, match="close some writers"):
         await enter(driver, f"{cluster.root}-again", 1, 2000)
-    await first.leave()
+    await first.release()
     assert await enter(driver, f"{cluster.root}-again", 1, 2000)

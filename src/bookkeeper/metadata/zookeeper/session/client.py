@@ -190,7 +190,7 @@ class Instance:
 
     id: str | None
     """None if there is no root; empty if the root has no instance id."""
-    stamp: int = 0
+    write_id: int = 0
     """The transaction that wrote the id. It changes when the same cluster is removed and restored."""
 
 

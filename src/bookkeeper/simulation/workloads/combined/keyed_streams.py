@@ -14,7 +14,7 @@ from itertools import count
 from .... import CompactionPolicy, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamMetadataError, StreamStateError
-from ....metadata.records.store import Record, Topic
+from ....metadata.records.store import Record, Table
 from ....streams.dlsn import position_text
 from ....streams.errors import CorruptEntryError, StalePositionError, TruncatedError
 from ....streams.formats.codec import Compression
@@ -101,7 +101,7 @@ class KeyedPrograms:
 
     # --- faults in the middle of a compaction ---
 
-    def _store_changed(self, topic: Topic, key: str, record: Record | None) -> None:
+    def _store_changed(self, topic: Table, key: str, record: Record | None) -> None:
         if self._next_listener is not None:
             self._next_listener(topic, key, record)
         if (

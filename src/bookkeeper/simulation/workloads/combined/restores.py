@@ -21,7 +21,7 @@ from ....metadata.formats.ledger import parse
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.memory import MemoryDriver
 from ....metadata.records.ledgers import ledger_key
-from ....metadata.records.store import Record, Topic, Transaction
+from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
 from ....streams.segments import start_sequence_id
@@ -163,10 +163,10 @@ class Restorer:
     async def _restore(self, backup: BytesIO) -> None:
         """Wipe the store under the running bookies, and repeat `metadata restore` until it has completed."""
         cluster, store, contents = self._cluster, self._cluster.store, verify(backup)
-        cookies, ledgers, checkers = store.records(Topic.COOKIES), store.records(Topic.LEDGERS), store.on_change
+        cookies, ledgers, checkers = store.records(Table.COOKIES), store.records(Table.LEDGERS), store.on_change
         lines, runtime = list(read_lines(backup)), cluster.client_runtime(OPERATOR)
 
-        def watch(_topic: Topic, key: str, record: Record | None) -> None:
+        def watch(_topic: Table, key: str, record: Record | None) -> None:
             if key == INSTANCE_ID and record is not None and record.data.decode() == contents.instance_id:
                 store.transact(partial(self._correct, lines, cookies, ledgers))
                 self._update_checkers(lines)
@@ -181,7 +181,7 @@ class Restorer:
                 finally:
                     await driver.close()
 
-        cluster.restore_metadata({topic: [] for topic in Topic})
+        cluster.restore_metadata({topic: [] for topic in Table})
         store.on_change = watch
         await self._repeat("the restore", attempt)
         assert store.on_change is not watch, "the restore has not written the instance id"
@@ -207,11 +207,11 @@ class Restorer:
     def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
         """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
         for key, cookie in cookies.items():
-            tx.put(Topic.COOKIES, key, cookie.data)
+            tx.put(Table.COOKIES, key, cookie.data)
         for line in (each for each in lines if isinstance(each, Ledger)):
             if ledger_key(line.id) in ledgers and not self._is_usable(parse(line.data, line.id)):
                 self._sim.world.note(OPERATOR, f"puts the newest metadata of ledger {line.id} back")
-                tx.put(Topic.LEDGERS, ledger_key(line.id), ledgers[ledger_key(line.id)].data)
+                tx.put(Table.LEDGERS, ledger_key(line.id), ledgers[ledger_key(line.id)].data)
 
     def _update_checkers(self, lines: list[Line]) -> None:
         sim, store = self._sim, self._cluster.store

@@ -31,7 +31,7 @@ from .... import (
     WritePolicy,
 )
 from ....metadata.records.ledgers import next_id_of
-from ....metadata.records.store import Record, Topic
+from ....metadata.records.store import Record, Table
 from ....streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ....streams.namespace import Namespace
 from ...world.cluster import STORE
@@ -86,7 +86,7 @@ class DeliveryWorkload(Preset):
         """The (start, end) ranges of stream positions that the consumer missed, according to the errors it received."""
 
     def segments(self) -> dict[int, SegmentMetadata]:
-        return segments_in(self.sim.cluster.store.records(Topic.TREE).values())
+        return segments_in(self.sim.cluster.store.records(Table.TREE).values())
 
     def counter(self) -> int:
         return int(self.sim.cluster.store.transact(next_id_of))
@@ -172,9 +172,9 @@ class DeliveryWorkload(Preset):
                 snapshot = snapshot if self.rng.random() < 0.3 else None
             await asyncio.sleep(self.rng.uniform(0.1, 3))
 
-    async def restore(self, snapshot: dict[Topic, list[Record]]) -> None:
+    async def restore(self, snapshot: dict[Table, list[Record]]) -> None:
         self.stop(*CLIENTS)
-        segments = segments_in(snapshot[Topic.TREE])
+        segments = segments_in(snapshot[Table.TREE])
         ledgers = {segment.ledger_id for segment in segments.values()}
         self.surviving = {
             payload: record

@@ -15,7 +15,7 @@ from ....doctor.snapshot import Snapshot
 from ....errors import BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.records.ledgers import ledger_key
-from ....metadata.records.store import Topic
+from ....metadata.records.store import Table
 from ....quorum.distribution import Distribution
 from ....types import BookieId
 from ...checkers.history import LedgerHistory, Violation
@@ -89,7 +89,7 @@ class Audit:
 
     def is_reported(self, gap: Gap, diagnosis: Diagnosis) -> bool:
         """Whether a warning is about this very bookie or ledger."""
-        marked = ledger_key(gap.ledger_id) in self._cluster.store.records(Topic.MARKS)
+        marked = ledger_key(gap.ledger_id) in self._cluster.store.records(Table.MARKS)
         return any(
             gap.bookie in each.what or (marked and each.name in ("marked", "no-auditor")) for each in diagnosis.problems
         )

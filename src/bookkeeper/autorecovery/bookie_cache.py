@@ -16,7 +16,7 @@ CACHE_SECONDS = 1.0
 """How long the lists are cached."""
 
 
-class Standing:
+class BookieCache:
     """Caches the registered bookies briefly, because workers need them for every ledger.
 
     A stale list is harmless: a bookie that has left does not respond, and one that has returned still has its data.

@@ -34,7 +34,7 @@ class Due(Enum):
     """Cancel the scheduled audit."""
 
 
-class Losses:
+class AuditSchedule:
     """Tracks which bookies are missing, and decides when the auditor must run an audit."""
 
     def __init__(self, known: Collection[BookieId], delay: int) -> None:
@@ -109,7 +109,7 @@ class Losses:
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
+class Absences:
     """The number of absent bookies, from which the auditor judges whether it is partitioned from the cluster."""
 
     members: int
@@ -123,6 +123,6 @@ class Outlook:
         return self.absent * 2 <= self.members
 
 
-def outlook(members: Collection[BookieId], available: Collection[BookieId]) -> Outlook:
+def count_absences(members: Collection[BookieId], available: Collection[BookieId]) -> Absences:
     """Count the cluster's bookies, and those among them that are not available."""
-    return Outlook(len(members), sum(bookie not in available for bookie in members))
+    return Absences(len(members), sum(bookie not in available for bookie in members))
