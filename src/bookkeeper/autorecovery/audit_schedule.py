@@ -38,7 +38,7 @@ class AuditSchedule:
     """Tracks which bookies are missing, and decides when the auditor must run an audit."""
 
     def __init__(self, known: Collection[BookieId], delay: int) -> None:
-        """`known` lists the cluster's bookies, so that one that is already down counts as missing."""
+        """Start tracking the cluster's `known` bookies, so that one that is already down counts as missing."""
         self._known = frozenset(known)
         """The bookies that were available at the last audit, or at any time since."""
         self.missed: frozenset[BookieId] = frozenset()
@@ -79,7 +79,7 @@ class AuditSchedule:
         return Due.LATER
 
     def delay_set(self, delay: int) -> Due:
-        """Record a write of the delay. Writing 0 or the current value is how operators request an audit."""
+        """Handle a write of `lostBookieRecoveryDelay`. Operators request an audit by writing 0 or its current value."""
         before, self.delay = self.delay, delay
         if delay in (0, before):
             return self._now()

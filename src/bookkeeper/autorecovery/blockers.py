@@ -41,7 +41,7 @@ class Blockers:
         return await self._obstacle(record, available) or await self._unreadable(record)
 
     async def unexplained(self, ledger_id: int) -> str:
-        """Return advice for a ledger that makes no progress although `reason` finds nothing. Raises `MetadataError`."""
+        """Return advice for a ledger whose repair is stalled without a known cause. Raises `MetadataError`."""
         owner = await self._driver.underreplication.lock_owner(ledger_id)
         if owner is None:
             return ""

@@ -58,7 +58,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """The evidence collected about one entry."""
+    """A ledger's metadata, and its bookies' responses to a read of one entry."""
 
     metadata: LedgerMetadata
     last_confirmed: int | None
@@ -124,7 +124,7 @@ async def _witnesses(
 
 
 def judge(findings: Findings) -> Verdict:
-    """Derive the verdict from the collected evidence. No I/O."""
+    """Decide from the bookies' responses whether an entry is readable, and if not, why. No I/O."""
     metadata, entry_id = findings.metadata, findings.entry_id
     if entry_id is None:
         if metadata.closed:

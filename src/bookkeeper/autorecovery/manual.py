@@ -108,7 +108,7 @@ class _Attempt:
 async def ledgers_of(
     driver: MetadataDriver, sources: Collection[BookieId], unreadable: list[int] | None = None
 ) -> AsyncGenerator[LedgerMetadata, None]:
-    """Yield the ledgers that name one of these bookies, by id. Raises `MetadataError`.
+    """Yield the metadata of the ledgers with one of these bookies in an ensemble. Raises `MetadataError`.
 
     A record that cannot be parsed raises only after all others, or else is added to `unreadable`.
     """
@@ -139,7 +139,7 @@ class Recovery:
         dry_run: bool,
         lock_seconds: float = LOCK_SECONDS,
     ) -> None:
-        """`skip_open` skips open ledgers. `dry_run` only reports the planned moves."""
+        """Prepare to move the replicas off `sources`. `skip_open` skips open ledgers, and `dry_run` only plans."""
         self._client = client
         self._repair = repair
         self._sources = frozenset(sources)
@@ -200,7 +200,7 @@ class Recovery:
         return LedgerOutcome(ledger_id, outcome.fenced, tuple(outcome.moves), outcome.error, locked, seconds)
 
     async def _prepare(self, outcome: _Attempt) -> bool:
-        """Return whether the ledger is affected, and close it if it is being written to a source."""
+        """Return whether a ledger has replicas to move. Close it first if its current ensemble has a source bookie."""
         ledger_id = outcome.ledger_id
         record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
         if (self._skip_open and record.state is LedgerState.OPEN) or not bookies_of(record) & self._sources:

@@ -58,7 +58,7 @@ class Renaming:
     def __init__(
         self, driver: MetadataDriver, old: BookieId, new: BookieId, *, pace: RateLimit, at_once: int, dry_run: bool
     ) -> None:
-        """`pace` limits the updates per second, and `at_once` the concurrent reads. `dry_run` only counts."""
+        """Prepare a rename. `pace` limits updates per second, `at_once` concurrent reads, and `dry_run` only counts."""
         self._driver = driver
         self._old = old
         self._new = new

@@ -60,7 +60,7 @@ class Unrecoverable:
     """Finds unrecoverable ledgers and accepts their losses. All calls raise `MetadataError`."""
 
     def __init__(self, driver: MetadataDriver, client: BookKeeper, repair: Repair, gone: Collection[str] = ()) -> None:
-        """`gone` lists what will never return: bookie ids, and disks as `BOOKIE:DIRECTORY`."""
+        """Prepare a search. `gone` lists the bookies, and the disks as `BOOKIE:DIRECTORY`, that will never return."""
         self._client = client
         self._driver = driver
         self._repair = repair
@@ -86,7 +86,7 @@ class Unrecoverable:
                         yield loss
 
     async def examine(self, ledger_id: int) -> Loss | None:
-        """Read all entries of a ledger. Returns None if it needs no operator. Raises `NoSuchLedger`."""
+        """Read all of a ledger and return its loss, or None if it needs no operator. Raises `NoSuchLedger`."""
         try:
             record = (await self._driver.ledgers.read(ledger_id, fresh=True)).value
         except CorruptMetadata:

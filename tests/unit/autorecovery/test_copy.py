@@ -26,13 +26,13 @@ from tests.unit.client.support import PASSWORD, Ledger, make_ledger
 class World:
     """A ledger, and a copier of it."""
 
-    def __init__(self, ledger: Ledger, context: Any, stretch: int) -> None:
+    def __init__(self, ledger: Ledger, context: Any, batch: int) -> None:
         self.ledger = ledger
         self.stats = WorkerStats()
         self.record = ledger.metadata
         replicas = Replicas(context, self.record, digest_of(self.record))
         pace = Pace(RealRuntime(), -1)
-        self.copier = Copier(context, replicas, master_key(PASSWORD), pace, stretch, self.stats)
+        self.copier = Copier(context, replicas, master_key(PASSWORD), pace, batch, self.stats)
 
     async def copy(self, chosen: Mapping[int, FakeBookie], avoided: tuple[BookieId, ...] = ()) -> None:
         (fragment,) = fragments_of(self.record, self.record.last_entry_id)
@@ -42,18 +42,18 @@ class World:
         return dict(bookie.ledger(self.ledger.id).entries)
 
 
-async def world_of(cluster: FakeCluster, count: int = 25, stretch: int = 10, **shape: Any) -> World:
+async def world_of(cluster: FakeCluster, count: int = 25, batch: int = 10, **shape: Any) -> World:
     ledger = await make_ledger(cluster, count, **shape)
     bk = await cluster.connect(readEntryTimeoutSec=2, addEntryTimeoutSec=2)
-    return World(ledger, bk.context, stretch)
+    return World(ledger, bk.context, batch)
 
 
 @pytest.mark.parametrize("shape", [(3, 3, 2), (3, 2, 2), (4, 2, 1)])
-@pytest.mark.parametrize("stretch", [1, 10, 1000])
+@pytest.mark.parametrize("batch", [1, 10, 1000])
 async def test_each_target_gets_what_its_index_holds_byte_for_byte(
-    cluster: FakeCluster, shape: tuple[int, int, int], stretch: int
+    cluster: FakeCluster, shape: tuple[int, int, int], batch: int
 ) -> None:
-    world = await world_of(cluster, stretch=stretch, quorums=shape)
+    world = await world_of(cluster, batch=batch, quorums=shape)
     lost = [world.entries(bookie) for bookie in world.ledger.bookies[:2]]
     world.ledger.bookies[0].ledger(world.ledger.id).entries.clear()
     targets = {0: cluster.bookies[4], 1: cluster.bookies[5]}
@@ -108,7 +108,7 @@ async def test_who_is_avoided_is_asked_last(cluster: FakeCluster) -> None:
 
 
 async def test_an_entry_that_nobody_gives_ends_the_copy(cluster: FakeCluster) -> None:
-    world = await world_of(cluster, 30, stretch=5)
+    world = await world_of(cluster, 30, batch=5)
     for bookie in world.ledger.bookies:
         world.ledger.corrupt(bookie, 17)
     with pytest.raises(ReadError, match="entry 17 has no readable copy"):
@@ -121,7 +121,7 @@ async def test_an_entry_that_nobody_gives_ends_the_copy(cluster: FakeCluster) ->
 async def test_a_target_that_does_not_take_an_entry_ends_the_copy(
     cluster: FakeCluster, answer: Any, caplog: Any
 ) -> None:
-    world = await world_of(cluster, 30, stretch=5)
+    world = await world_of(cluster, 30, batch=5)
 
     def refuse(request: object) -> Any:
         return answer if isinstance(request, AddRequest) and request.entry_id == 12 else None
@@ -144,7 +144,7 @@ async def test_a_copy_is_done_when_the_last_target_has_acknowledged(cluster: Fak
 
 async def test_stretches_follow_the_size_of_entries(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Pace, "piece", 10_000)
-    world = await world_of(cluster, sizes=[1000] * 40, stretch=2)
+    world = await world_of(cluster, sizes=[1000] * 40, batch=2)
     spent: list[int] = []
 
     async def spend(size: int) -> None:

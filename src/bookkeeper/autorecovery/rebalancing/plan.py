@@ -120,7 +120,7 @@ class _Planner:
         return self._stored[bookie] / self._capacity[bookie]
 
     def within(self, tolerance: float) -> bool:
-        """Whether no bookie that could receive data is too far below the fullest one."""
+        """Return whether the usage of every possible target is within `tolerance` of the fullest bookie's."""
         fullest = max(map(self._usage, self._stored), default=0.0)
         return all(self._usage(target) >= fullest * (1 - tolerance) for target in self._targets)
 
