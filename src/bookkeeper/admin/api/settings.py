@@ -17,7 +17,7 @@ class SettingsEndpoint:
     """Serves the endpoint that shows and changes the settings of this process."""
 
     def __init__(self, settings: LiveSettings, when_ready: Callable[[Handler], Handler] = lambda same: same) -> None:
-        """`when_ready` refuses changes until the components that check them exist."""
+        """Create the endpoint. `when_ready` refuses changes until the components that check them exist."""
         self._settings = settings
         self._change = when_ready(self._put)
 

@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 5.0
 
 
 class Store(Protocol):
-    """A metadata driver, or `Admin.cluster`."""
+    """Anything that can check whether the metadata store responds: a driver, or `Admin.cluster`."""
 
     async def is_available(self) -> bool: ...
 
