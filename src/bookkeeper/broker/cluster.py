@@ -26,7 +26,6 @@ from ..runtime.tasks import first_completed
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..streams.internal import (
     DIRECTORY,
-    LARGEST_RECORD,
     LEVEL,
     MAX_ATTEMPTS,
     Endpoint,
@@ -37,6 +36,7 @@ from ..streams.internal import (
     Topics,
     TopicState,
     age_rank,
+    largest_record,
     read_brokers,
 )
 from .assignment import assign
@@ -50,7 +50,6 @@ RETRY = Backoff(first=0.1, longest=2.0)
 FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
 
-LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 REMEMBERED_ADDRESSES = 2000
 
 PRODUCER_ID_BLOCK = 1000
@@ -92,8 +91,6 @@ class Cluster:
         self._level = LEVEL
         """The lowest feature level among the running brokers."""
         self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
-        frame = namespace.client.context.config.nettyMaxFrameSizeBytes
-        self._largest_record = min(LARGEST_RECORD, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
         self._reading_factors = asyncio.Lock()
         self._namespace = namespace
         self._tree = namespace.context.tree
@@ -126,7 +123,7 @@ class Cluster:
     @property
     def largest_record(self) -> int:
         """The size limit in bytes for a stored record, which every running broker must be able to read."""
-        return self._largest_record if self._level else min(self._largest_record, LARGEST_RECORD_AT_LEVEL_0)
+        return largest_record(self._namespace.client.context.config.nettyMaxFrameSizeBytes, self._level)
 
     @property
     def epoch(self) -> int:

@@ -201,6 +201,8 @@ def export_stream(
     """Export a stream to verified Parquet files with a manifest. A typed stream keeps its columns and types.
 
     - `uri`: the namespace URI.
+    - `stream`: a stream, or a topic, whose partitions go to `OUTPUT/partition=N`. The report then names the last new
+      manifest.
     - `append`: add the new records to a finished export.
     - `resume`: redo an interrupted export. Its files move to `_interrupted/`.
     - `options`: read options.
@@ -332,7 +334,7 @@ def offload(
     Spark, the Python reader and the CLI read offloaded segments as part of the stream; Java's readers do not.
 
     - `spark`: the session that runs the tasks. With None they run in this process, one at a time.
-    - `uri`: the namespace URI. Select streams with `stream`, or with `pattern`, which matches full names.
+    - `uri`: the namespace URI. `stream` selects a stream or topic, and `pattern` streams by their full name.
     - `archive`: a directory or URI shared by the driver, the executors and all readers.
     - `older_than`: copy and delete only segments completed at least this many seconds ago.
     - `keep`: neither copy nor delete this many of the newest completed segments.

@@ -88,8 +88,9 @@ SECTIONS = (
         "passwordFile": (TEXT, None, "Instead of `password`: a file with it, on the driver and every executor"),
         "failOnDataLoss": (BOOLEAN, "true", "`false` skips deleted, truncated and lost data with a warning in the log. "
                            "Unreachable bookies and unreadable archive files still fail the query"),
-        "targetPartitionBytes": (SIZE, "128m", "Payload per task. Lower it for few large ledgers on many cores"),
-        "minPartitions": (COUNT, "1", "Minimum number of tasks, given enough entries"),
+        "targetPartitionBytes": (SIZE, "128m", "Payload per task, at most"),
+        "minPartitions": (COUNT, None, "Minimum number of tasks, given enough entries. The [default](spark.md#tasks) "
+                          "grows with the size of the read"),
         "maxRecordsPerPartition": (COUNT, None, "Maximum entries per task; for streams, estimated records"),
         "maxBatchBytes": (SIZE, "4m", "Size of an Arrow batch, at most `64m`; one entry may exceed it"),
         "maxBatchRows": (COUNT, "65536", "Maximum rows in an Arrow batch"),

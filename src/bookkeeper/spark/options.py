@@ -97,7 +97,8 @@ class ReadOptions:
     verify_all: bool
     fail_on_data_loss: bool
     target_partition_bytes: int
-    min_partitions: int
+    min_partitions: int | None
+    """None leaves the choice to the planner."""
     max_partition_records: int | None
     max_batch_bytes: int
     max_batch_rows: int
@@ -145,6 +146,7 @@ class ReadOptions:
             raise OptionError("readTimeout and bk.readEntryTimeoutSec are the same setting: set only one")
         selection = _selection(given)
         passwords, as_admin = _passwords(given)
+        per_task = "targetPartitionBytes" in given or "maxBytesPerSecond" in given  # more tasks would defeat them
         parsed = cls(
             uri=given["uri"].strip(),
             selection=default if selection.empty else selection,
@@ -158,7 +160,7 @@ class ReadOptions:
             verify_all=given["verify"] == "all",
             fail_on_data_loss=given["failOnDataLoss"],
             target_partition_bytes=given["targetPartitionBytes"],
-            min_partitions=given["minPartitions"],
+            min_partitions=given["minPartitions"] or (1 if per_task else None),
             max_partition_records=given["maxRecordsPerPartition"],
             max_batch_bytes=given["maxBatchBytes"],
             max_batch_rows=given["maxBatchRows"],

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -41,6 +42,12 @@ PROBE_BELOW = 256
 
 PIECE_COST = 64 << 10
 """The fixed cost of starting to read a range of entries, as the bytes that could be read in that time."""
+
+MIN_TASK_BYTES = 4 << 20
+"""A smaller task costs more to start than it saves."""
+
+WIDE_TASK_BYTES, MAX_WIDE_TASKS = 32 << 20, 256
+"""A large read gets tasks of this size until it has this many, in case the cluster has more cores than the driver."""
 
 NOTHING: Mapping[int, int | None] = {}
 
@@ -227,7 +234,18 @@ def partitioned(
     if (most := options.max_partition_records) is not None:
         averages = entry_records or {}
         ranges = [part for piece in ranges for part in counted(piece, averages.get(piece.ledger_id, 1.0), most)]
-    return into_partitions(ranges, options.target_partition_bytes, options.min_partitions, most)
+    at_least = options.min_partitions or default_tasks(sum(piece.bytes for piece in ranges))
+    return into_partitions(ranges, options.target_partition_bytes, at_least, most)
+
+
+def default_tasks(size: float, streams: int = 1) -> int:
+    """Return the minimum number of tasks for a read of `size` bytes without the option `minPartitions`.
+
+    Spark does not tell a Python source how many cores the cluster has. The driver's cores and the number of streams
+    are the available estimates.
+    """
+    cores = max(os.cpu_count() or 1, streams)
+    return int(max(1, min(size // MIN_TASK_BYTES, cores), min(size // WIDE_TASK_BYTES, MAX_WIDE_TASKS)))
 
 
 def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:

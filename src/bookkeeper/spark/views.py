@@ -26,6 +26,7 @@ def register_views(
         plain = here.run(schemas_of(here.client, options, unused=True))
         listed = here.run(Topics(here.client).stored()).values()
     topics = {each.name for each in listed if each.partitions and each.origin is not Origin.STREAM} - plain.keys()
+    topics |= {each.name for each in listed if each.grown and each.partitions}
     topics = {name for name in topics if is_topic_name(name) and options.reads_stream(name)}
     streams = sorted({*plain, *topics})
     seen: dict[str, str] = {}

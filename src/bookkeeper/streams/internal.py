@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     )
     from .policy import LARGEST_BODY
     from .accumulator import Batch, Positions, TxidRequest
-    from .packing import EncodedEntry
+    from .packing import EncodedEntry, LargeRecord, split_at_large
     from .ownership import LossCallback
 
     # Publishing segments that other processes wrote
@@ -164,6 +164,7 @@ if TYPE_CHECKING:
         config_warnings,
         default_configs,
         effective_policy,
+        largest_record,
         number,
         upgraded_settings,
     )
@@ -177,7 +178,7 @@ if TYPE_CHECKING:
         TopicLimitError,
         TopicNotFoundError,
     )
-    from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, read_brokers
+    from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, lowest_level, read_brokers
     from .topics.tables import Rows, Table
     from .topics.guards import refuse_partition, refuse_topic
     from .topics.topic_admin import offline_partitions
@@ -267,7 +268,7 @@ _EXPORTS = {
     "arguments": "OMITTED HeadersArgument Omitted checked_batch checked_payload checked_record checked_txid chunks",
     "policy": "LARGEST_BODY",
     "accumulator": "Batch Positions TxidRequest",
-    "packing": "EncodedEntry",
+    "packing": "EncodedEntry LargeRecord split_at_large",
     "ownership": "LossCallback",
     "publishing.collecting": "LOST_AFTER",
     "publishing.drafts": "UNSTAMPED",
@@ -330,13 +331,13 @@ _EXPORTS = {
     "topics.catalog": "LOCK_SECONDS MAX_ATTEMPTS MAX_PARTITIONS MAX_REPLICAS Topics",
     "topics.configs": (
         "BOOLEANS LARGEST_RECORD MAX_INT NAMES NUMBERS checked_configs compaction_policy config_warnings "
-        "default_configs effective_policy number upgraded_settings"
+        "default_configs effective_policy largest_record number upgraded_settings"
     ),
     "topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
         "TopicExistsError TopicLimitError TopicNotFoundError"
     ),
-    "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers read_brokers",
+    "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers lowest_level read_brokers",
     "topics.tables": "Rows Table",
     "topics.guards": "refuse_partition refuse_topic",
     "topics.topic_admin": "offline_partitions",

@@ -12,12 +12,13 @@ A batch is split by a binary search on its cumulative sizes, so no Python code r
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
-from itertools import accumulate
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple, Protocol
 
 from .dlsn import DLSN
 from .errors import RecordTooLargeError
+from .formats.codec import Compression
 from .formats.entry import encode_entry
 from .formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
 from .formats.records import (
@@ -75,6 +76,31 @@ class EncodedRecords(Protocol):
     def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:
         """Encode the batch as ledger entries, the last of which must contain user records. Called once per batch, in
         stream order. `position` and `entry` are the numbers of user records and of entries already in the segment."""
+
+
+class LargeRecord:
+    """The `EncodedRecords` of one record above `LARGEST_PAYLOAD`, as only topics have (spec broker §3.1)."""
+
+    count = 1
+
+    def __init__(self, payload: bytes, txid: int, compression: Compression) -> None:
+        self.size = len(payload)
+        self.first_txid = self.last_txid = txid
+        self._payload = payload
+        self._compression = compression
+
+    def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:  # noqa: ARG002
+        body = encode_record(self._payload, self.last_txid, position + 1)
+        return [EncodedEntry(encode_entry(body, self._compression), 1, 0)]
+
+
+def split_at_large(
+    payloads: Sequence[bytes], txids: Sequence[int] | None
+) -> Iterator[tuple[Sequence[bytes], Sequence[int] | None]]:
+    """Split a batch so that each record above `LARGEST_PAYLOAD` is alone in its part."""
+    large = [index for index, payload in enumerate(payloads) if len(payload) > LARGEST_PAYLOAD]
+    for start, stop in pairwise(sorted({0, *large, *(index + 1 for index in large), len(payloads)})):
+        yield payloads[start:stop], None if txids is None else txids[start:stop]
 
 
 class EntryPacker:

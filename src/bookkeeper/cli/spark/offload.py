@@ -49,7 +49,7 @@ def offload(
     store: SparkClusterOptions,
     segments: OffloadOptions,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
-    stream: Annotated[str | None, typer.Argument(help="Stream to offload. Omit it when using --pattern.")] = None,
+    stream: Annotated[str | None, typer.Argument(help="Stream or topic. Omit it when using --pattern.")] = None,
     pattern: Annotated[
         str | None,
         typer.Option("--pattern", help="Offload all streams whose full name matches this regular expression."),

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -167,6 +167,8 @@ def _prepare(options: ReadOptions, target: Output | None, append: bool, resume: 
             and target.manifest.summary().get("instance_id") not in (None, instance_id)
         ):
             raise ExportError(f"{target.root} holds an export of another cluster: choose another output")
+        # A resumed export must get the same file names, so its tasks may not depend on the machine.
+        options = replace(options, min_partitions=options.min_partitions or 1)
         plan = session.run(plan_read(session.client, options, _resume_points(exported)))
     return _Prepared(plan, exported, target.check(plan, append, resume) if target else [], instance_id)
 

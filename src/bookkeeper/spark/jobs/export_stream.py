@@ -2,7 +2,8 @@
 
     OUTPUT/part-<first sequence id>-<last sequence id>.parquet
 
-A manifest lists the files, and stores the sequence id at which a later export with `append` continues.
+A manifest lists the files, and stores the sequence id at which a later export with `append` continues. A topic
+has one such export for each partition, in `OUTPUT/partition=<number>/`, which Spark reads as one table.
 """
 
 from __future__ import annotations
@@ -21,15 +22,21 @@ from pyspark.sql import SparkSession
 
 from ...streams.internal import leaves, stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
-from ..files import make_directory, open_files, publish, sync_file
+from ..files import join, location_of, make_directory, open_files, publish, sync_file
+from ..options import ReadOptions
 from ..session import namespace_session
 from ..streaming.stream_options import StreamOptions
+from ..streaming.typed_rows import DELETED
+from ..writing.partitioning import topic_named
 from .export import ExportReport, Output
 from .export_file import TEMPORARY, row_groups
 from .running import dataframe_job, spark_errors
 
 _PART = re.compile(r"part-\d{19}-\d{19}\.parquet")
 _RESULT = "path string, first long, last long, rows long, payload_bytes long, file_bytes long, sums string"
+_MARKED = f"*,{DELETED}"
+"""The only value of the option `columns` that an export takes."""
+_TOTALS = ("ledgers", "files", "rows", "bytes", "file_bytes", "damaged_copies", "lost_entries")
 _RECORD = ("sequence_id", "timestamp", "key", "headers")
 
 
@@ -38,9 +45,8 @@ class StreamExport:
 
     def __init__(self, options: Mapping[str, str], output: str, *, append: bool = False, resume: bool = False) -> None:
         given = {key.lower(): value for key, value in options.items()}
-        if fixed := sorted({"columns", "rowmode"} & given.keys()):
-            raise OptionError(f"a stream export has fixed columns, and does not take the option {fixed[0]}")
-        reads, self.stream = StreamOptions.parse(given, streaming=False, typed=True).reads, given["stream"]
+        marked = given.get("columns", "").replace(" ", "") == _MARKED and bool(given.pop("columns"))
+        reads, self.stream = _read_options(given), given["stream"]
         self.output, self._reads = Output(output), reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             namespace = here.client
@@ -51,6 +57,8 @@ class StreamExport:
                 "where": given.get("where"),
             }
             schema = here.run(namespace.schema(self.stream))
+        marked = marked and schema is not None
+        self.identity["columns"] = _MARKED if marked else None
         self.start = self._start(append)
         self.types = (
             {} if schema is None else {path: str(kind) for path, kind in leaves(schema.row) if kind.name != "void"}
@@ -59,7 +67,9 @@ class StreamExport:
         self.leftovers = self._leftovers(resume)
         self.contiguous = reads.fail_on_data_loss and "where" not in given
         columns = ["payload", *_RECORD] if schema is None else ["*", *(f"_{name}" for name in _RECORD)]
-        if schema is not None and (clash := set(columns[1:]) & set(map(str.lower, schema.columns))):
+        columns += [DELETED] if marked else []
+        self.stored = set() if schema is None else set(map(str.lower, schema.columns))
+        if clash := set(columns[1:]) & self.stored:
             raise ExportError(f"{self.stream} has a column {min(clash)}, which an export adds; write it with Spark")
         self.position = columns[1]
         conditions = filter(None, [given.get("where"), f"sequence_id >= {self.start}"])
@@ -73,7 +83,7 @@ class StreamExport:
             raise ExportError(f"{root} holds a finished export: use --append, choose another output, or remove it")
         before = manifest.summary()
         if any(before.get(key) != value for key, value in self.identity.items()):
-            raise ExportError(f"{root} holds an export of another stream or with another filter: choose another output")
+            raise ExportError(f"{root} holds an export of another stream or with other options: choose another output")
         return int(before["next_sequence_id"])
 
     def _check_types(self) -> None:
@@ -104,16 +114,54 @@ class StreamExport:
         return names
 
 
+def _read_options(given: Mapping[str, str]) -> ReadOptions:
+    if fixed := sorted({"columns", "rowmode"} & given.keys()):
+        raise OptionError(
+            f"a stream export has fixed columns, and does not take the option {fixed[0]}; columns={_MARKED} adds the "
+            "deletion marker"
+        )
+    return StreamOptions.parse(given, streaming=False, typed=True).reads
+
+
+def plan_exports(options: Mapping[str, str], output: str, *, append: bool, resume: bool) -> list[StreamExport]:
+    """Plan the export of a stream, or of each partition of a topic. Raises the errors of `StreamExport`."""
+    given = {key.lower(): value for key, value in options.items()}
+    reads = _read_options({key: value for key, value in given.items() if key != "columns"})
+    with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
+        topic = here.run(topic_named(here.client, given["stream"]))
+    if topic is None:
+        return [StreamExport(given, output, append=append, resume=resume)]
+    root = Output(output)
+    if root.manifest.generations or any(not name.startswith("partition=") for name in root.unlisted(resume=True)):
+        raise ExportError(
+            f"{root.root} holds files that are no export of the topic {topic.name}: choose another output"
+        )
+    plans = []
+    for number, stream in enumerate(topic.streams):
+        own, directory = {"columns": _MARKED, **given, "stream": stream}, join(root.location, f"partition={number}")
+        # An interrupted export may have finished some partitions.
+        plans.append(plan := StreamExport(own, directory, append=append or resume, resume=resume))
+        if "partition" in plan.stored:
+            raise ExportError(f"{topic.name} has a column partition, which an export adds; write it with Spark")
+        if stream == topic.name:  # by name, the read would warn that it omits the other partitions
+            plan.options["streampattern"] = re.escape(plan.options.pop("stream"))
+    return plans
+
+
 @dataframe_job
 def export_stream(
     spark: SparkSession, options: Mapping[str, str], output: str, *, resume: bool, append: bool, compression: str
 ) -> ExportReport:
-    """Export a stream to Parquet files, and then write their manifest. Raises `ExportError` and `JobError`."""
-    return _export(spark, StreamExport(options, output, append=append, resume=resume), compression)
+    """Export a stream or topic to Parquet files, and then write their manifest. Raises `ExportError` and `JobError`."""
+    run_id, plans = str(uuid.uuid4()), plan_exports(options, output, append=append, resume=resume)
+    reports = [_export(spark, plan, run_id, compression) for plan in plans]
+    totals = {name: sum(getattr(each, name) for each in reports) for name in _TOTALS}
+    manifest = next((each.manifest for each in reversed(reports) if each.manifest), "")
+    return ExportReport(run_id, location_of(output), manifest=manifest, **totals)
 
 
-def _export(spark: SparkSession, plan: StreamExport, compression: str) -> ExportReport:
-    output, run_id = plan.output, str(uuid.uuid4())
+def _export(spark: SparkSession, plan: StreamExport, run_id: str, compression: str) -> ExportReport:
+    output = plan.output
     output.set_aside(plan.leftovers)
     with spark_errors():
         rows = spark.read.format("bookkeeper").options(**plan.options).load()

@@ -32,6 +32,7 @@ from ...streams.internal import (
     Offloaded,
     SegmentMetadata,
     Stream,
+    Topics,
     Truncation,
     compacted_error,
     open_copy,
@@ -43,9 +44,11 @@ from ..files import join, location_of, open_files, reach, setting
 from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut
 from ..reading import RangeReader, ReadStats
 from ..session import Connected, namespace_session
+from ..streaming.discovery import selected_streams
 from ..streaming.partitions import SegmentSlice
 from ..streaming.records import RecordBatches
 from ..streaming.stream_options import StreamOptions
+from ..writing.partitioning import topic_named
 from .offload_plan import deletion, wanted
 from .running import Counter, OnProgress, spark_errors, spark_job, watched
 
@@ -223,9 +226,14 @@ def _distributed(
 
 async def _plan(namespace: Namespace, job: OffloadJob, runtime: Runtime) -> list[StreamPlan]:
     options = job.options
-    names = list(options.logs)
+    names: list[str] = []
+    for name in options.logs:
+        names += topic.streams if (topic := await topic_named(namespace, name)) else [name]
+    if options.topics is not None:
+        names = await selected_streams(namespace, Topics(namespace), options, required=True)
     if options.pattern is not None:
         names = [name async for name in namespace.list(recursive=True) if options.reads_stream(name)]
+    names = list(dict.fromkeys(names))
     if compacted := [name for name in names if await _is_compacted(namespace, name)]:
         if options.pattern is None:
             raise compacted_error(compacted[0])

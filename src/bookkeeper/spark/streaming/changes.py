@@ -1,11 +1,11 @@
-"""Reports changes of a query's sources other than appends: data loss, changed columns and overwrites."""
+"""Reports changes of a query's sources other than appends: data loss, changed columns, overwrites and partitions."""
 
 from __future__ import annotations
 
 import logging
 
 from ... import StreamSchema
-from ...streams.internal import RangePlanner, changes, struct_of
+from ...streams.internal import RangePlanner, Topics, changes, struct_of
 from ..errors import SourceChangedError, StreamLossError
 from .offsets import Offset
 from .stream_options import StreamOptions
@@ -21,7 +21,7 @@ def report_loss(options: StreamOptions, source: str, why: str) -> None:
 
 
 class SourceChanges:
-    """Reports schema changes and overwrites of a query's streams: raises if `failOnSourceChange` is set, else logs."""
+    """Reports changes of a query's streams: raises if `failOnSourceChange` is set, else logs."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -36,6 +36,21 @@ class SourceChanges:
             self._report(
                 stream, f"its schema changed: {found}. Load the stream again and restart the query to read that"
             )
+
+    async def check_partitions(self, topics: Topics) -> None:
+        """Warn or raise if a stream that the read names has become a topic with partitions that the read omits."""
+        named = set(self._options.logs)
+        if all("/" in name for name in named):
+            return
+        stored = await topics.stored()
+        grown = [name for name in self._options.logs if name in stored and stored[name].grown]
+        for topic in await topics.find(grown) if grown else ():
+            if not named.issuperset(topic.streams):
+                self._report(
+                    topic.name,
+                    f"it is partition 0 of a topic with {topic.partitions} partitions, and the others are not read. "
+                    f"Use subscribe={topic.name}, with rowMode=native for untyped records. A checkpoint stays valid",
+                )
 
     async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
         """Warn or raise if an overwrite has replaced a stream's records since the query reached its current offset."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -28,7 +29,7 @@ from ...streams.internal import (
 from ..archive.ranges import ArchivedRange, pack_archived
 from ..bounds import ALL
 from ..errors import OptionError
-from ..planning import EntryRange, cut, partitioned, snapshot_by_id
+from ..planning import EntryRange, cut, default_tasks, partitioned, snapshot_by_id
 from .admission import Limits
 from .changes import SourceChanges, report_loss
 from .discovery import selected_streams, wait_until_created
@@ -161,6 +162,7 @@ class StreamPlanner(Planner):
     # --- from one offset to the next ---
 
     async def _poll(self, start: Offset) -> tuple[Positions, Positions]:
+        await self._changes.check_partitions(self._topics)
         kept = {name: at for name, at in start.positions.items() if self._options.reads_stream(name)}
         for name in sorted(start.positions.keys() - kept.keys()):
             report_loss(self._options, name, "its topic is no longer subscribed")
@@ -235,6 +237,7 @@ class StreamPlanner(Planner):
 
     async def batch_partitions(self) -> list[Partition]:
         """Return the tasks of a batch read."""
+        await self._changes.check_partitions(self._topics)
         first, stop = TaskBounds(upper=False), TaskBounds(upper=True)
         starts = await self.positions(self._options.starting, first)
         partitions = await self._partitions(starts, await self.positions(self._options.ending, stop), running=False)
@@ -271,7 +274,7 @@ class StreamPlanner(Planner):
 
     async def _split(self, ranges: Mapping[str, Sequence[SegmentRange]]) -> list[Partition]:
         """Return the Spark partitions that read these segment ranges, skipping segments that `where` rules out."""
-        options, cluster = self._options, self._client.service_uri
+        options = self._options
         pieces: list[EntryRange | tuple[SegmentSlice, float]] = []
         archived, slices, entry_records = [], {}, {}
         for name, of_stream in ranges.items():
@@ -292,11 +295,30 @@ class StreamPlanner(Planner):
                     pieces += [(part, each.entries * each.extent.entry_bytes)] if source.records else []
                 else:
                     archived.append(ArchivedRange.of(name, source, *each[1:]))
-        target = options.reads.target_partition_bytes
+        return self._pack(archived, pieces, slices, entry_records, len(ranges))
+
+    def _pack(
+        self,
+        archived: Sequence[ArchivedRange],
+        pieces: Sequence[EntryRange | tuple[SegmentSlice, float]],
+        slices: Mapping[int, SegmentSlice],
+        entry_records: Mapping[int, float],
+        streams: int,
+    ) -> list[Partition]:
+        """Group ranges of offloaded files, ledgers and compacted segments into Spark partitions. Each kind gets its
+        share of the read's tasks."""
+        reads, cluster = self._options.reads, self._client.service_uri
+        size = max(1, sum(each.bytes if isinstance(each, EntryRange) else each[1] for each in pieces))
+        size += sum(each.bytes for each in archived)
+        tasks = reads.min_partitions or default_tasks(size, streams)
+        target = reads.target_partition_bytes
+        if tasks > 1:
+            target = min(target, math.ceil(size / tasks))
         found = [Partition(archived=some) for some in pack_archived(archived, target)]
         for alike in (list(group) for _, group in groupby(pieces, type)):  # keeps the order of each stream
             if entries := [piece for piece in alike if isinstance(piece, EntryRange)]:
-                for some in partitioned(entries, options.reads, entry_records):
+                share = reads.min_partitions or max(1, math.ceil(tasks * sum(each.bytes for each in entries) / size))
+                for some in partitioned(entries, replace(reads, min_partitions=share), entry_records):
                     used = {piece.ledger_id: slices[piece.ledger_id] for piece in some}
                     found.append(Partition(some, (), cluster, used))
             else:

@@ -13,7 +13,9 @@ from collections.abc import Collection, Sequence
 
 from ... import Codec, Compression, Namespace, RecordTooLargeError, StreamWriter, WritePolicy
 from ...errors import BookKeeperError, NotOwnerError, StreamConflictError
-from .record_encoder import RecordEncoder, make_keyed
+from ...streams.internal import LARGEST_PAYLOAD, LargeRecord, split_at_large
+from .large_records import allows_large
+from .record_encoder import RecordEncoder, make_keyed, topic_of
 from .tasks import Batch, Rows, TaskResult, check_txids, refuse_missing, too_large
 
 log = logging.getLogger(__name__)
@@ -60,7 +62,8 @@ class TaskAppender:
         for stream, records in rows:
             payloads, txids = await self._framing.records(stream, records)
             if payloads:
-                await self._append(stream, payloads, txids)
+                large = await allows_large(self._namespace, topic_of(records), payloads)
+                await self._append(stream, payloads, txids, large)
 
     async def finish(self, partition: int) -> TaskResult:
         """Close the task's stream writers, and return its commit message. Raises the error of a failed writer."""
@@ -80,17 +83,25 @@ class TaskAppender:
                     error,
                 )
 
-    async def _append(self, stream: str, payloads: Sequence[bytes], txids: Sequence[int] | None) -> None:
+    async def _append(self, stream: str, payloads: Sequence[bytes], txids: Sequence[int] | None, large: bool) -> None:
         writer = self._open.get(stream)
         if writer is None:
             writer = self._open[stream] = await self._begin(stream)
         if txids is not None:
             check_txids(stream, txids, writer.last_txid, self._rows)
         try:
-            await writer.append_batch(payloads, txids=txids)
+            await (self._append_large(writer, payloads, txids) if large else writer.append_batch(payloads, txids=txids))
         except RecordTooLargeError as error:
             raise too_large(stream, payloads, self._rows, error) from None
         self._rows += len(payloads)
+
+    async def _append_large(self, writer: StreamWriter, payloads: Sequence[bytes], txids: Sequence[int] | None) -> None:
+        for some, ids in split_at_large(payloads, txids):
+            if len(some[0]) <= LARGEST_PAYLOAD:
+                await writer.append_batch(some, txids=ids)
+                continue
+            txid = max(writer.last_txid, self._namespace.context.runtime.wall_ms()) if ids is None else ids[0]
+            await writer.core.append_encoded(LargeRecord(some[0], txid, self._policy.compression))
 
     async def _begin(self, stream: str) -> StreamWriter:
         await refuse_missing(self._namespace, stream, create=self._create)

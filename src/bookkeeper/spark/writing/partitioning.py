@@ -7,6 +7,7 @@ at random, because a replayed batch is recognised by the rows of each stream.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import google_crc32c
 import numpy as np
@@ -75,9 +76,21 @@ def partitions_of(fields: Fields, topic: Topic) -> buffers.Int64s:
 
 
 async def listed_topic(namespace: Namespace, name: str) -> Topic | None:
-    """Return the Kafka topic with this name, or None if there is none or a stream of that name takes precedence."""
-    topic = (await Topics(namespace).stored()).get(name)
-    return None if topic is None or topic.origin is Origin.STREAM or await namespace.exists(name) else topic
+    """Return the Kafka topic with this name, or None if there is none or a stream of that name takes precedence. A
+    stream that has gained partitions counts as a topic."""
+    topics = Topics(namespace)
+    if (topic := (await topics.stored()).get(name)) is None:
+        return None
+    if topic.origin is not Origin.STREAM:
+        return None if await namespace.exists(name) else topic
+    if topic.partitions > 1:
+        topic = await topics.get(name)  # unlike the list, it notices that the stream was deleted or replaced
+    return topic if topic is not None and topic.grown else None
+
+
+async def topic_named(namespace: Namespace, name: str) -> Topic | None:
+    """Like `listed_topic`, but also find partition streams that no broker has adopted yet."""
+    return await (listed_topic(namespace, name) if await namespace.exists(name) else Topics(namespace).get(name))
 
 
 class Partitioner:
@@ -102,13 +115,15 @@ class Partitioner:
             chosen = partitions_of(fields, topic)
             order = np.argsort(chosen, kind="stable")
             runs = np.split(order, np.flatnonzero(np.diff(chosen[order])) + 1)
-            result += [(topic.stream(int(chosen[run[0]])), fields.take(run.tolist())) for run in runs]
+            for run in runs:
+                stream = topic.stream(int(chosen[run[0]]))
+                result.append((stream, replace(fields.take(run.tolist()), topic=topic)))
         return result
 
     async def _topic(self, name: str) -> Topic | None:
         if name not in self._targets:
             self._targets[name] = topic = await self._look_up(name)
-            if topic is not None and topic.origin is not Origin.STREAM:
+            if topic is not None and (topic.origin is not Origin.STREAM or topic.grown):
                 self.partitions |= dict.fromkeys(topic.streams, name)
         return self._targets[name]
 

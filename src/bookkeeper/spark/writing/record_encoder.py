@@ -17,7 +17,7 @@ from itertools import repeat
 import numpy as np
 
 from ... import Codec, Namespace, SchemaError
-from ...streams.internal import NEWEST, DataType, Stream, buffers, encode_keyed, join_keyed
+from ...streams.internal import NEWEST, DataType, Stream, Topic, buffers, encode_keyed, join_keyed
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .record_fields import Column, Fields
@@ -26,6 +26,10 @@ log = logging.getLogger(__name__)
 
 Records = Fields | Sequence[bytes]
 """Records to write: either their fields, or payloads that are already encoded."""
+
+
+def topic_of(records: Records) -> Topic | None:
+    return records.topic if isinstance(records, Fields) else None
 
 
 class RecordEncoder:

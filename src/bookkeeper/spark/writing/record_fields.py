@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from ...streams.internal import DataType, Headers, buffers, encode_rows
+from ...streams.internal import DataType, Headers, Topic, buffers, encode_rows
 from ..errors import OptionError
 from ..streaming.typed_rows import METADATA
 from ..zones import instants
@@ -54,6 +54,8 @@ class Fields:
     """The type of typed rows. Their `values` are a `Column` of structs, null for tombstones, until `encoded`."""
     partitions: Sequence[int | None] | None = None
     """The partitions that the rows name, which count only if they go to a topic."""
+    topic: Topic | None = None
+    """The topic, once the records are routed to one of its partitions."""
 
     def encoded(self, row: DataType) -> Fields:
         """Return a copy with each row serialized to a payload, using the row schema `row`. Raises `SchemaError`."""

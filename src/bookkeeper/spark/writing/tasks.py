@@ -35,7 +35,8 @@ from ...runtime.tasks import TaskScope
 from ...streams.internal import END_TXID, DataType, Marker, PublishState, run_path, sink_path, stream_name
 from ..errors import OptionError
 from .bodies import bodies, can_encode_in_bulk
-from .record_encoder import RecordEncoder, Records
+from .large_records import allows_large
+from .record_encoder import RecordEncoder, Records, topic_of
 from .record_fields import Column
 from .replay import MicroBatch, row_sum
 
@@ -199,7 +200,8 @@ class TaskWriter:
                 self._sums[stream_name(stream)] += row_sum(payloads, txids)
                 self._counts[stream_name(stream)] += len(payloads)
             if payloads and not self.skips:
-                await self._append(stream, payloads, txids)
+                large = await allows_large(self._namespace, topic_of(records), payloads)
+                await self._append(stream, payloads, txids, large)
 
     async def finish(self, partition: int) -> TaskResult:
         """Close the task's ledgers, and return its commit message for the driver. Raises the same errors as `add`."""
@@ -218,7 +220,7 @@ class TaskWriter:
         for segment in self._open.values():
             await segment.abort()
 
-    async def _append(self, stream: str, payloads: Sequence[bytes], txids: Sequence[int] | None) -> None:
+    async def _append(self, stream: str, payloads: Sequence[bytes], txids: Sequence[int] | None, large: bool) -> None:
         segment = self._open.get(stream)
         if txids is not None:
             last = segment.last_txid if segment is not None else await self._last_txid(stream)
@@ -230,7 +232,7 @@ class TaskWriter:
             self._rows += len(payloads)
             return
         try:
-            await segment.append_batch(payloads, txids=txids)
+            await (segment.append_large if large else segment.append_batch)(payloads, txids=txids)
         except RecordTooLargeError as error:
             raise too_large(stream, payloads, self._rows, error) from None
         self._rows += len(payloads)

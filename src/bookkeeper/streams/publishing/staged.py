@@ -28,9 +28,9 @@ from ..errors import (
     transmit_error,
 )
 from ..formats.entry import decode_entry
-from ..formats.records import END_TXID
+from ..formats.records import END_TXID, LARGEST_PAYLOAD
 from ..ledgers import StreamLedgers, marked_with
-from ..packing import Entry, EntryPacker
+from ..packing import Entry, EntryPacker, LargeRecord, split_at_large
 from ..policy import WritePolicy
 from .drafts import UNSTAMPED, SegmentDraft
 from .staging import add_token, beat, open_run, token_path
@@ -92,7 +92,7 @@ class Staging:
                 async with await ledgers.open(draft.ledger_id) as ledger, aclosing(ledger.entries()) as entries:
                     async for entry in entries:
                         some = decode_entry(entry.data)
-                        await merged.append_batch(some.payloads, txids=some.txids if draft.stamped else None)
+                        await merged.append_large(some.payloads, txids=some.txids if draft.stamped else None)
                 if merged.records - before != draft.records:
                     raise CorruptEntryError(
                         f"ledger {draft.ledger_id} has {merged.records - before} records, its draft {draft.records}", 0
@@ -105,7 +105,7 @@ class Staging:
         await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
 
 
-class StagedSegment(HidesInternals, internal="append_bodies"):
+class StagedSegment(HidesInternals, internal="append_bodies append_large"):
     """Writes records to a ledger that can later be added to a stream as a segment. Calls must not overlap.
 
     Leaving the `async with` block without calling `finish` deletes the ledger. After a failure, use a new instance.
@@ -114,6 +114,7 @@ class StagedSegment(HidesInternals, internal="append_bodies"):
     def __init__(self, ledger: LedgerAdvWriter, policy: WritePolicy, give_up: Callable[[], Awaitable[object]]) -> None:
         self._ledger = ledger
         self._packer = EntryPacker(0, policy, UNSTAMPED)
+        self._compression = policy.compression
         self._give_up = give_up
         self._first_txid: int | None = None
         self._last: asyncio.Future[int] | None = None
@@ -149,17 +150,23 @@ class StagedSegment(HidesInternals, internal="append_bodies"):
         payloads, _ = checked_batch(payloads, None, None, as_sets)
         if not payloads:
             return
-        if self._packer.records and (txids is None) != (self._first_txid is None):
-            raise IncorrectParameterError("either all records of a draft have transaction ids or none")
-        if txids is not None:
-            self._check_txids(len(payloads), txids, as_sets)
+        self._accept_txids(len(payloads), txids, as_sets)
         pack = self._packer
         entries, _ = (
             pack.add_sets(payloads, UNSTAMPED) if as_sets else pack.add(payloads, txids or [UNSTAMPED] * len(payloads))
         )
-        if txids is not None and self._first_txid is None:
-            self._first_txid = txids[0]
         await self._send(entries)
+
+    async def append_large(self, payloads: Sequence[bytes], *, txids: Sequence[int] | None = None) -> None:
+        """Add records like `append_batch`, but leave the size limit to the caller."""
+        for some, ids in split_at_large(payloads, txids):
+            if len(some[0]) <= LARGEST_PAYLOAD:
+                await self.append_batch(some, txids=ids)
+                continue
+            self._check()
+            self._accept_txids(1, ids, as_sets=False)
+            record = LargeRecord(some[0], UNSTAMPED if ids is None else ids[0], self._compression)
+            await self._send(self._packer.add_encoded(record)[0])
 
     async def append_bodies(self, bodies: Iterable[tuple[bytes | memoryview, int]]) -> None:
         """Write already encoded entries, given as (body, record count) pairs. Raises `TransmitError`.
@@ -172,12 +179,19 @@ class StagedSegment(HidesInternals, internal="append_bodies"):
         for body, count in bodies:
             await self._send(self._packer.add_body(body, count))
 
-    def _check_txids(self, count: int, txids: Sequence[int], as_sets: bool) -> None:
+    def _accept_txids(self, count: int, txids: Sequence[int] | None, as_sets: bool) -> None:
+        """Validate the transaction ids of the next records, and remember the segment's first."""
+        if self._packer.records and (txids is None) != (self._first_txid is None):
+            raise IncorrectParameterError("either all records of a draft have transaction ids or none")
+        if txids is None:
+            return
         if len(txids) != count or as_sets:
             raise IncorrectParameterError("txids needs one id per record and excludes as_sets")
         lowest = 0 if self._first_txid is None else self._packer.last_txid
         if txids[0] < lowest or txids[-1] >= END_TXID or any(after < before for before, after in pairwise(txids)):
             raise TxidOrderError("the transaction ids of a draft must not decrease")
+        if self._first_txid is None:
+            self._first_txid = txids[0]
 
     async def _send(self, entries: Sequence[Entry]) -> None:
         for entry in entries:

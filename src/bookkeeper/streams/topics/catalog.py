@@ -73,6 +73,9 @@ MAX_RECORD_BYTES = 700_000
 
 MAX_REPLICAS = 16
 
+GROWTH_LEVEL = 2
+"""The feature level of brokers that can serve an adopted stream with added partitions."""
+
 MAX_ATTEMPTS = 100
 CONCURRENT_STREAMS = 32
 NAMES_PER_ITERATION = 256
@@ -288,14 +291,14 @@ class Topics:
     async def add_partitions(self, name: str, total: int, *, dry_run: bool = False) -> Topic:
         """Raise the number of partitions to `total`. Keys then map to other partitions than before.
 
+        An adopted stream keeps its name as partition 0, so that offsets, subscribers and checkpoints stay valid.
+
         Raises `TopicNotFoundError`, `InvalidPartitionsError`, `TopicLimitError`; `TopicExistsError` if the stream of a
         new partition already has records.
         """
 
         def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
             topic = _existing(topics, name)
-            if topic.origin is Origin.STREAM:
-                raise InvalidPartitionsError(f"topic {name} is a single stream and cannot have more partitions")
             if total <= topic.partitions or total < len(topic.leaders):
                 raise InvalidPartitionsError(
                     f"topic {name} already has {len(topic.leaders)} partitions, and can only get more"
@@ -304,7 +307,12 @@ class Topics:
             return {name: replace(topic, leaders=leaders, state=State.CHANGING)}
 
         await self.adopt([name])
-        await self._check_unused((await self.update(change, dry_run=True))[name])
+        await self._check_unused(planned := (await self.update(change, dry_run=True))[name])
+        if planned.grown:
+            try:
+                await exclude_old_brokers(self._namespace, "adding partitions", GROWTH_LEVEL, dry_run=dry_run)
+            except OldBrokerError as error:
+                raise InvalidPartitionsError(f"topic {name} is a single stream, and {error}") from None
         return await self._run(name, change, dry_run)
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
@@ -495,7 +503,10 @@ class Topics:
             return  # it was deleted natively, which must not block the other partitions
         found, default = await records.for_update(stream), await context.defaults.own_policy()
         first = await records.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
-        settings = configured_settings(topic, found.value, (first or found).value, default)
+        own = found.value
+        if first is not None and topic.grown:  # its policy was set on the stream, so no configuration records it
+            own = encode_policy(decode_policy(first.value, topic.name), own)
+        settings = configured_settings(topic, own, (first or found).value, default)
         if first is not None and SCHEMA in first.value:
             settings[SCHEMA] = first.value[SCHEMA]
         policy = decode_policy(settings, stream)

@@ -19,6 +19,7 @@ from .topic import Configs, Topic, has_retention
 MAX_INT, MAX_LONG = (1 << 31) - 1, (1 << 63) - 1
 MAX_VALUE_LENGTH = 200
 
+LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 LARGEST_RECORD = 5_000_000
 """A record's size limit: uncompressed, with key, headers and 12 bytes. It fits the default `nettyMaxFrameSizeBytes`."""
 
@@ -165,6 +166,13 @@ def config_warnings(topic: Topic) -> Iterator[str]:
             yield f"a metadata backup older than {policy.grace:g} s ({GRACE}) cannot restore topic {topic.name}"
         if policy.max_lag and (copies := policy.grace / max(policy.max_lag, MIN_ROLL_AGE)) > MANY_COPIES:
             yield f"topic {topic.name} can use {copies:.0f} times its size on disk: raise {LAGS[1]} or lower {GRACE}"
+
+
+def largest_record(frame: int, level: int) -> int:
+    """Return the size limit of a stored record, given the ledger client's `nettyMaxFrameSizeBytes` and the lowest
+    feature level of the running brokers, which must all be able to read it."""
+    largest = LARGEST_RECORD if level else LARGEST_RECORD_AT_LEVEL_0
+    return min(largest, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
 
 
 def number(configs: Configs, name: str) -> int:

@@ -19,7 +19,7 @@ async def refuse_partition(namespace: Namespace, stream: str) -> None:
     """Raise `TopicError` if a stream about to be deleted or renamed is a partition of a Kafka topic."""
     name = stream.removeprefix("/").partition("/")[0]
     topic = (await Topics(namespace).stored()).get(name)
-    if topic and topic.origin is Origin.CREATED and stream.removeprefix("/") in topic.streams:
+    if topic and (topic.origin is Origin.CREATED or topic.grown) and stream.removeprefix("/") in topic.streams:
         if name == OFFSETS_TOPIC:
             raise TopicError(f"{stream} stores consumer groups; delete a group with a Kafka client")
         raise TopicError(f"{stream} is a partition of a topic; `bookkeeper topic delete {name}` deletes the topic")

@@ -16,6 +16,9 @@ SEQUENCE_DIGITS = 10
 VERSION_FENCE = "this-namespace-needs-a-release-after-0.2.0"
 """An empty record among the registrations. Release 0.2.0 cannot parse it, and prints its name in the error."""
 
+_FENCES = {1: (VERSION_FENCE, "0.2.0"), 2: ("this-namespace-needs-a-release-after-0.3.0", "0.3.0 or older")}
+"""For each feature level: the record that keeps brokers below it from starting, and their releases."""
+
 LEVEL = 2
 """The feature level that brokers of this release register (`Node.level`)."""
 
@@ -71,7 +74,8 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     directory = f"{namespace.path}/{DIRECTORY}/brokers"
     listing = await namespace.context.tree.children(directory, fresh=True)
     names = sorted(listing.names if listing else (), key=age_rank)
-    paths = [f"{directory}/{name}" for name in names if name != VERSION_FENCE]
+    fences = {fence for fence, _ in _FENCES.values()}
+    paths = [f"{directory}/{name}" for name in names if name not in fences]
     nodes = {node.path: node for node in (known or {}).values()}
     unknown = [path for path in paths if path not in nodes]
     for path, record in zip(unknown, await namespace.context.tree.get_many(unknown), strict=True):
@@ -95,16 +99,17 @@ async def lowest_level(namespace: Namespace) -> int:
     return min((node.level for node in (await read_brokers(namespace)).values()), default=LEVEL)
 
 
-async def exclude_old_brokers(namespace: Namespace, feature: str) -> None:
-    """Permanently keep brokers of release 0.2.0 from starting, before enabling a feature that they lack. Idempotent.
+async def exclude_old_brokers(namespace: Namespace, feature: str, level: int = 1, *, dry_run: bool = False) -> None:
+    """Permanently keep brokers below a feature level from starting, before enabling a feature that they lack.
 
-    Raises `OldBrokerError` while one is registered (spec broker §6.4).
+    Idempotent. Raises `OldBrokerError` while one is registered (spec broker §6.4). With `dry_run`, only checks that.
     """
-    if not (old := await old_brokers(namespace)):
-        await namespace.context.tree.make(f"{namespace.path}/{DIRECTORY}/brokers/{VERSION_FENCE}")
-        old = await old_brokers(namespace)  # one may have registered in between
+    fence, releases = _FENCES[level]
+    if not (old := await old_brokers(namespace, level)) and not dry_run:
+        await namespace.context.tree.make(f"{namespace.path}/{DIRECTORY}/brokers/{fence}")
+        old = await old_brokers(namespace, level)  # one may have registered in between
     if old:
         raise OldBrokerError(
-            f"{feature} cannot be enabled while a broker of release 0.2.0 is registered: upgrade or stop "
+            f"{feature} cannot be enabled while a broker of release {releases} is registered: upgrade or stop "
             + ", ".join(node.address for node in old)
         )

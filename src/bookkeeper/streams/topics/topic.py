@@ -21,6 +21,10 @@ OFFSETS_TOPIC = "__consumer_offsets"
 _COMPACTION_ENABLED = "compaction.enabled"
 """Stored among the configurations, because release 0.2.0 refuses or drops a new field elsewhere in the topic list."""
 
+_FIRST_STREAM = "adopted.stream"
+"""Marks an adopted stream that has gained partitions, which is stored with the origin `created`. Earlier releases then
+fail to find the stream `NAME/0`. With the origin `stream`, they would silently take `NAME` for every partition."""
+
 _NO_CLEANUP = "none"
 """Stored for an empty `cleanup.policy`. Earlier releases take that for `delete`, but delete nothing with this."""
 
@@ -38,7 +42,7 @@ class Origin(StrEnum):
     STREAMS = "streams"
     """Adopted from existing streams with such names."""
     STREAM = "stream"
-    """Adopted from the existing stream `NAME`, which is its only partition."""
+    """Adopted from the existing stream `NAME`, which is its partition 0. Added partitions are `NAME/1` and so on."""
 
 
 class State(StrEnum):
@@ -69,7 +73,7 @@ class Topic:
 
     def stream(self, partition: int) -> str:
         """Return the name of a partition's stream."""
-        return self.name if self.origin is Origin.STREAM else f"{self.name}/{partition}"
+        return self.name if self.origin is Origin.STREAM and not partition else f"{self.name}/{partition}"
 
     @property
     def streams(self) -> list[str]:
@@ -83,6 +87,11 @@ class Topic:
     @property
     def adopted(self) -> bool:
         return self.origin is not Origin.CREATED
+
+    @property
+    def grown(self) -> bool:
+        """Whether the topic was adopted from one stream, and has or is getting more partitions."""
+        return self.origin is Origin.STREAM and len(self.leaders) > 1
 
     @property
     def compacted(self) -> bool:
@@ -135,14 +144,16 @@ def _stored_configs(topic: Topic) -> dict[str, Any]:
     configs = dict(topic.configs)
     if configs.get("cleanup.policy") == "":
         configs["cleanup.policy"] = _NO_CLEANUP
+    if topic.grown:
+        configs[_FIRST_STREAM] = "true"
     return configs | {_COMPACTION_ENABLED: "true"} if topic.compaction_enabled else configs
 
 
 def encode_topics(topics: Mapping[str, Topic]) -> bytes:
-    rows = {
-        name: (topic.id, topic.partitions, topic.leaders, _stored_configs(topic), topic.origin, topic.state)
-        for name, topic in topics.items()
-    }
+    rows = {}
+    for name, topic in topics.items():
+        origin = Origin.CREATED if topic.grown else topic.origin
+        rows[name] = topic.id, topic.partitions, topic.leaders, _stored_configs(topic), origin, topic.state
     return _FORMAT.encode(_TopicList(rows))
 
 
@@ -153,5 +164,8 @@ def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
         enabled = configs.pop(_COMPACTION_ENABLED, None) == "true"
         if configs.get("cleanup.policy") == _NO_CLEANUP:
             configs["cleanup.policy"] = ""
-        topics[name] = Topic(name, topic_id, partitions, leaders, configs, origin, state, enabled)
+        grown = configs.pop(_FIRST_STREAM, None) == "true"
+        topics[name] = Topic(
+            name, topic_id, partitions, leaders, configs, Origin.STREAM if grown else origin, state, enabled
+        )
     return topics

@@ -207,5 +207,5 @@ def _units(plan: Plan, options: ReadOptions, choice: ScrubScope) -> tuple[tuple[
             )
             for part in unit
         )
-        for unit in into_partitions(reading, target, options.min_partitions, most)
+        for unit in into_partitions(reading, target, options.min_partitions or 1, most)
     )

@@ -1,0 +1,82 @@
+"""A stream that is served as a topic gains partitions (spec broker §2.2)."""
+
+import json
+
+import pytest
+
+from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
+from bookkeeper.broker.errors import Code
+from bookkeeper.streams.topics import TopicError
+from bookkeeper.streams.topics.guards import refuse_partition
+
+from .rig import simulated
+
+FENCE = "this-namespace-needs-a-release-after-0.3.0"
+POLICY = StreamPolicy(codec=Codec.KV1, retention=RetentionPolicy(RetentionMode.EXPLICIT, max_age=86400.0))
+
+
+async def serve_stream(k):
+    await k.ns.create("t")
+    await k.ns.set_policy(POLICY, "t")
+    await k.metadata()
+    assert await k.send(b"old") == 0
+
+
+async def grow(k, count, **body):
+    response = await k.call("CreatePartitions", topics=[{"name": "t", "count": count, "assignments": None}], **body)
+    return response["results"][0]
+
+
+async def is_fenced(k):
+    return await k.ns.context.tree.get(f"{k.ns.path}/.kafka/brokers/{FENCE}") is not None
+
+
+@simulated()
+async def test_the_stream_stays_partition_0_with_its_offsets_and_policy(k):
+    await serve_stream(k)
+    await k.commit(1)
+    before = await k.topics.get("t")
+    for count in (2, 3):
+        assert (await grow(k, count))["error_code"] == Code.NONE
+        assert await k.send(b"%d" % count, partition=count - 1) == 0
+        await k.restart()
+    topic = await k.topics.get("t")
+    assert (topic.id, topic.streams, await k.committed()) == (before.id, ["t", "t/1", "t/2"], 1)
+    assert await k.send(b"new") == 1
+    assert [await k.values(partition=n) for n in range(3)] == [[b"old", b"new"], [b"2"], [b"3"]]
+    assert await k.ns.policy("t/2") == await k.ns.policy("t") == POLICY
+    with pytest.raises(TopicError, match="is a partition of a topic"):
+        await refuse_partition(k.ns, "t/1")
+
+
+@simulated()
+async def test_deleting_the_topic_deletes_all_its_streams(k):
+    await serve_stream(k)
+    await grow(k, 3)
+    await k.send(b"x", partition=2)
+    await k.topics.delete("t")
+    assert [name async for name in k.ns.list(recursive=True) if name.startswith("t")] == []
+    assert await k.topics.list() == []
+
+
+@simulated()
+async def test_older_brokers_prevent_growth_and_are_then_kept_out(k):
+    await serve_stream(k)
+    old = await k.register_old_broker("0.3.0")
+    for validate_only in (True, False):
+        refused = await grow(k, 2, validate_only=validate_only)
+        assert refused["error_code"] == Code.INVALID_PARTITIONS
+        assert "upgrade or stop k9:9092" in refused["error_message"]
+    await old.release()
+    assert (await grow(k, 2, validate_only=True))["error_code"] == Code.NONE
+    assert ((await k.topics.get("t")).partitions, await is_fenced(k)) == (1, False)
+    await grow(k, 2)
+    assert await is_fenced(k)
+
+
+@simulated()
+async def test_older_clients_cannot_take_the_stream_for_every_partition(k):
+    await serve_stream(k)
+    await grow(k, 2)
+    _, partitions, _, _, origin, _ = json.loads((await k.ns.context.tree.get(k.topics.path)).data)["topics"]["t"]
+    assert (partitions, origin, (await k.topics.get("t")).configs) == (2, "created", {})
