@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
+from bookkeeper import EARLIEST, Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.streams.topics import TopicError
 from bookkeeper.streams.topics.guards import refuse_partition
@@ -47,6 +47,15 @@ async def test_the_stream_stays_partition_0_with_its_offsets_and_policy(k):
     assert await k.ns.policy("t/2") == await k.ns.policy("t") == POLICY
     with pytest.raises(TopicError, match="is a partition of a topic"):
         await refuse_partition(k.ns, "t/1")
+
+
+@simulated()
+async def test_a_new_partition_keeps_its_records_for_the_subscribers_of_the_topic(k):
+    await k.create("t", 2)
+    for stream, subscriber in ("t/0", "all"), ("t/1", "all"), ("t/0", "one"):
+        await k.ns.subscriptions(stream).commit(subscriber, EARLIEST)
+    await grow(k, 3)
+    assert await k.ns.subscriptions("t/2").list() == {"all": EARLIEST}
 
 
 @simulated()

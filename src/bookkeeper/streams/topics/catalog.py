@@ -25,6 +25,7 @@ from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..names.namespaces import NamespaceSettings
 from ..namespace import Namespace
+from ..reading.starts import EARLIEST
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
 from ..rows.schema import SCHEMA
@@ -516,6 +517,19 @@ class Topics:
             policy = replace(policy, codec=Codec.KV1)
         await self._check_intent(topic)
         await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
+        if first is not None:
+            await self._inherit_subscribers(topic, stream)
+
+    async def _inherit_subscribers(self, topic: Topic, stream: str) -> None:
+        """Give a new partition the subscribers that both the first and the last partition have. Such a subscriber is
+        taken to read the whole topic, so retention and compaction must wait for it here too."""
+        with suppress(StreamNotFoundError):
+            first, last = [
+                await self._namespace.subscriptions(topic.stream(n)).list() for n in (0, topic.partitions - 1)
+            ]
+            subscriptions = self._namespace.subscriptions(stream)
+            for subscriber in sorted(first.keys() & last.keys()):
+                await subscriptions._store(subscriber, EARLIEST, forward_only=True)
 
     async def store_compaction(self, topic: Topic, partition: int) -> None:
         """Store a topic's compaction policy in a partition's stream. The two can differ after a change made through the
