@@ -348,6 +348,7 @@ else
 	$(BIN)/python -m bench.connector --quick --json connector.json --svg connector.svg --table connector.md
 endif
 	$(BIN)/python -m bench.connector.filter_cpu
+	$(BIN)/python -m bench.connector.topic_cpu
 
 .PHONY: bench-ingest
 bench-ingest: java setup ### time and worker memory of ingest at 100 MB and 1 GB (8 GB of disk; JDK)

@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import threading
+import time
 from collections.abc import Container
 from pathlib import Path
+from typing import Self
 
 HZ = os.sysconf("SC_CLK_TCK")
 
@@ -42,6 +45,54 @@ def of_descendants(pid: int, without: Container[int] = ()) -> float:
         ticks += sum(map(int, running[process][11:15]))
         waiting += [child for child in children.get(process, ()) if child not in without]
     return ticks / HZ
+
+
+class Sampler:
+    """Adds up the CPU time of this process and its descendants by polling them, without the time of the polling.
+
+    Unlike `of_descendants`, it counts processes that nobody waits for, such as the workers of PySpark's daemon. It
+    misses at most the last `INTERVAL` of each.
+    """
+
+    INTERVAL = 0.03
+
+    def __init__(self) -> None:
+        self.used = {os.getpid(): 0.0}
+        """The seconds of each process so far, including those that have ended."""
+        self._unrelated: set[int] = set()
+        self._overhead = 0.0
+        self._lock, self._stop = threading.Lock(), threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def seconds(self) -> float:
+        with self._lock:
+            self._poll()
+            return sum(self.used.values()) - self._overhead
+
+    def _poll(self) -> None:
+        running = {int(name) for name in os.listdir("/proc") if name.isdigit()}
+        self._unrelated &= running
+        for pid in sorted(running - self._unrelated):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                fields = _fields(pid)
+                if pid in self.used or int(fields[1]) in self.used:
+                    self.used[pid] = (int(fields[11]) + int(fields[12])) / HZ
+                else:
+                    self._unrelated.add(pid)
+
+    def _run(self) -> None:
+        while not self._stop.wait(self.INTERVAL):
+            with self._lock:
+                self._poll()
+                self._overhead = time.thread_time()
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+        self._thread.join()
 
 
 def _all_processes() -> dict[int, list[str]]:
