@@ -28,7 +28,7 @@ def start(spark: SparkSession, uri: str, folder: Path, state: Path):
         checkpoint=str(state / "input"),
         interval=5,
         format="csv",
-        reading={"header": "true"},
+        reading={"fileKind": "deliveries", "header": "true"},
         typed=True,
         schema="id bigint, price decimal(10,2)",
         key="id",
