@@ -267,6 +267,25 @@ def test_histories_of_the_programs_that_write_files(folder, seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("key", ["day", "upper(day)"], ids=["direct", "sql"])
+def test_an_accepted_correction_stores_only_new_and_corrected_rows(folder, key):
+    reading = {"header": "true", "fileKind": "cumulative", "changedFiles": "accept"}
+    for rows in 'mon,1\ntue,"2\n2"\n', 'sun,0\nmon,1\ntue,"2\n2"\n', 'sun,0\nmon,9\ntue,"2\n2"\nwed,3\n':
+        folder.ingest({"prices.csv": f"day,price\n{rows}"}, format="csv", reading=reading, typed=True, key=key)
+    stored = [tuple(record.row.values()) for record in folder.records()]
+    assert stored == [("mon", "1"), ("tue", "2\n2"), ("sun", "0"), ("mon", "9"), ("wed", "3")]
+
+
+@pytest.mark.long
+def test_a_log_is_followed_from_before_its_first_line_into_a_compressed_rotation(folder):
+    assert folder.ingest({"app.log": ""}, reading={"fileKind": "logs", "pathGlobFilter": "*.log"}).rows == 0
+    folder.ingest({"app.log": "one\n"}, reading={"pathGlobFilter": "*.log"})
+    files = {"app.log.1.zst": pa.compress(b"one\ntwo\n", "zstd", asbytes=True), "app.log": bytes(8) + b"three\n"}
+    folder.ingest(files, reading={"pathGlobFilter": "*.log"})
+    assert folder.payloads("s") == [b"one", b"two", b"three"]
+
+
+@pytest.mark.long
 def test_a_topic_takes_every_run_while_it_grows_and_widens(folder, spark):
     folder.do(lambda namespace: Topics(namespace).create("s", 2))
     folder.ingest({"0": "id,price\n"}, **CSV)

@@ -53,7 +53,9 @@ def test_offload_and_export(spark, cluster, streams, s3, monkeypatch):
 def test_ingest_offload_read_and_export_a_stream(spark, streams, s3):
     def ingest():
         source, checkpoint = f"s3a://{BUCKET}/in/day ?.txt", f"s3a://{BUCKET}/state"
-        return bookkeeper.spark.ingest(spark, streams.where, "s", source, checkpoint=checkpoint)
+        return bookkeeper.spark.ingest(
+            spark, streams.where, "s", source, checkpoint=checkpoint, reading={"fileKind": "logs"}
+        )
 
     for day in (1, 2):
         with s3.open_output_stream(f"{BUCKET}/in/day {day}.txt") as stream:

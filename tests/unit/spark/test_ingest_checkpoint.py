@@ -11,9 +11,9 @@ pytest.importorskip("pyspark")
 
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import checkpoint as module
-from bookkeeper.spark.jobs.ingestion.identity import FileRecord
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
+from bookkeeper.spark.jobs.ingestion.rule import FileRecord
 from bookkeeper.streams.publishing.marker import Marker
 
 

@@ -13,11 +13,10 @@ import pytest
 pytest.importorskip("pyspark")
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingestion import checkpoint
 from tests.support import file_writers
+from tests.support.ingest_folder import Folder, rows, skip_syncs, text
 from tests.support.scale import scaled
 
-from .test_ingest_runs import Folder, rows, text
 from .test_ingest_runs import folder as folder
 
 BANNER = "#software gateway\n#version 2\n#fields time client path\n"
@@ -42,9 +41,7 @@ def run_history(root, seed):
 
 
 def test_histories_store_every_row_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint, "COMPACT_EVERY", 3)
-    monkeypatch.setattr(checkpoint, "sync_file", lambda *_: None)
-    monkeypatch.setattr(checkpoint, "publish", lambda files, *names: files.move(*names))
+    skip_syncs(monkeypatch)
     for seed in range(scaled(100, 5000)):
         run_history(tmp_path / str(seed), seed)
 

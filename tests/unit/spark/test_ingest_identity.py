@@ -13,6 +13,7 @@ from bookkeeper.spark.jobs.ingestion import scanning, survey
 from bookkeeper.spark.jobs.ingestion.identity import Inventory
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
+from bookkeeper.spark.jobs.ingestion.rule import upgraded
 from bookkeeper.spark.jobs.ingestion.scanning import LINE, PROBLEM, TEXT, Scanner
 from bookkeeper.streams.publishing.marker import Marker
 from tests.support.file_events import Source
@@ -41,9 +42,13 @@ class Job:
             checkpoint.load("s", "job", bool)
             checkpoint.save()
             listing = Listing(str(self.root / "in"), options, "/state")
-            inventory = Inventory(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
-            self.surveyed = inventory.unrecognised
-            surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
+            for _ in range(2):
+                inventory = Inventory(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
+                self.surveyed = inventory.unrecognised
+                surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
+                if not (records := upgraded(checkpoint.state.files, surveys, name_only=False)):
+                    break
+                checkpoint.note(records)
             scanner = scanner.with_dialect(surveys)
             self.found = inventory.classify(surveys)
             checkpoint.note(self.found.notes)

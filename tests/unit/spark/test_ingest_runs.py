@@ -2,92 +2,15 @@
 
 import gzip
 import os
-import time
-from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
 pytest.importorskip("pyspark")
 
-import pyarrow as pa
-
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingest import IngestPlan, Run
 from bookkeeper.spark.jobs.ingestion import scanning
-from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint, Decisions
 from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.scanning import TEXT
-from bookkeeper.streams.publishing.marker import Marker
-
-SPARK = SimpleNamespace(conf={}, sparkContext=SimpleNamespace(defaultParallelism=1))
-
-
-def rows(start, stop):
-    return [f"row {number}" for number in range(start, stop)]
-
-
-def text(start, stop):
-    return "".join(f"{row}\n" for row in rows(start, stop))
-
-
-class ListRun(Run):
-    """Stores all new lines as one batch in the list of a `Folder`."""
-
-    def __init__(self, folder, plan, settle, fail):
-        self._folder, self._fail = folder, fail
-        super().__init__(SPARK, plan, settle)
-
-    def batches(self, checkpoint):
-        scanner, schema = replace(self._classify(checkpoint), keep_text=True), pa.schema([])
-        self._frames = SimpleNamespace(schema=schema, warnings=[])
-        if files := self._found.deliveries:
-            parts = [part for each in files for part in each.survey.parts(each.start, each.end)]
-            schema = scanner.inspect(parts).schema({}, {}, json=False, typed=False)
-            lines = [line for batch in scanner.scan(parts, schema, print) for line in batch[TEXT].to_pylist()]
-            yield files, [line.decode() for line in lines], Decisions()
-
-    def schema_change(self, rows):
-        return SimpleNamespace(descriptions=[])
-
-    def _write(self, rows, change, identity, files=()):
-        if self._fail:
-            raise JobError("the batch failed")
-        self._folder.rows += rows
-        self._folder.marker = Marker(int(identity["epoch"]), "run", fingerprint=identity["fingerprint"])
-        return len(rows), 0
-
-    def _marker(self, sink):
-        return self._folder.marker
-
-    def _call(self, action):
-        return None
-
-
-class Folder:
-    def __init__(self, root):
-        self.source, self.state, self.rows, self.marker = root / "in", str(root / "state"), [], None
-        self.source.mkdir()
-
-    @property
-    def names(self):
-        return sorted(path.name for path in self.source.iterdir())
-
-    def write(self, files, age=0):
-        for name, content in files.items():
-            (self.source / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-            os.utime(self.source / name, (time.time() - age,) * 2)
-
-    def run(self, files=(), *, format="text", settle=0, fail=False, **reading):
-        """Return the notices, with file names relative to the source."""
-        self.write(dict(files))
-        plan = IngestPlan("distributedlog://localhost/x", "s", str(self.source), format, self.state, reading=reading)
-        run, checkpoint = ListRun(self, plan, settle, fail), Checkpoint(self.state, lambda _: self.marker)
-        with checkpoint.locked():
-            checkpoint.load("s", None, bool)
-            checkpoint.save()
-            run.store_files(checkpoint, None)
-        return "\n".join(run.report.notices).replace(f"{self.source}/", "")
+from tests.support.ingest_folder import Folder, rows, text
 
 
 @pytest.fixture

@@ -200,6 +200,7 @@ def ingest(
 ) -> None:
     """Append files or a JDBC table to a stream or a Kafka topic.
 
+    Say what the files are with -o fileKind=logs, deliveries or cumulative.
     Rerun with the same checkpoint after a failure or to add new files; no row is duplicated.
     A file that cannot be stored exactly is refused with its line and the cause.
     """

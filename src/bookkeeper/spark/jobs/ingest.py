@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from threading import Event
 from typing import Any, TypeVar
 
@@ -34,13 +35,18 @@ from ..writing.sink_options import SinkOptions
 from .ingestion import native
 from .ingestion.checkpoint import Checkpoint, Decisions
 from .ingestion.columns import Types
+from .ingestion.cumulative import CumulativeExports
+from .ingestion.deliveries import Deliveries
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import Classification, Delivery, FileRecord, FileState, Inventory
-from .ingestion.listing import UPLOADING, Listing, SourceFile, natural_key
+from .ingestion.identity import Inventory
+from .ingestion.listing import UPLOADING, Listing, SourceFile
+from .ingestion.logs import Logs
 from .ingestion.matching import FileColumns, Matcher
-from .ingestion.reader_options import ReaderOptions
+from .ingestion.reader_options import AUTO, CUMULATIVE, DELIVERIES, LOGS, ReaderOptions
 from .ingestion.records import PAYLOAD, RecordShape, as_json, data_columns
-from .ingestion.scanning import PROBLEM, Scanner
+from .ingestion.rotation import natural_key
+from .ingestion.rule import Classification, Delivery, FileRecord, FileState, Rule, upgraded
+from .ingestion.scanning import CHANGED, PROBLEM, Scanner
 from .ingestion.schema_change import SchemaChange
 from .running import JobProgress, OnProgress, dataframe_job, spark_errors
 
@@ -51,6 +57,12 @@ FORMATS = ("text", "json", "csv", "parquet", "orc", "jdbc")
 """The input formats of ingest. The first is the default."""
 GROWN_SETTLE_SECONDS = 60.0
 """How long the unterminated last line of a growing file is held back."""
+LISTINGS = 5
+"""How often a run lists logs that are rotated while it examines them."""
+CHOOSE_KIND = (
+    "fileKind is not set, so ingest guesses which file is which; set it to logs, deliveries or cumulative, or to auto "
+    "to keep guessing"
+)
 
 
 @dataclass(frozen=True)
@@ -90,7 +102,9 @@ class IngestPlan:
             raise OptionError("ingesting files needs a checkpoint and takes no epoch")
         if locate(self.source).name == locate(self.checkpoint).name:
             raise OptionError("the checkpoint needs a directory of its own")
-        ReaderOptions(self.format, self.reading)
+        options = ReaderOptions(self.format, self.reading)
+        if options.file_kind is not None:
+            options.check_kind(options.file_kind)
 
 
 @dataclass(frozen=True)
@@ -119,8 +133,8 @@ class IngestReport:
         """One line for each skipped file, changed file, warning and change of the schema."""
         skipped = (f"skipped {name}: {reason}" for name, reason in self.skipped.items())
         changed = (
-            f"{name} has changed since it was ingested, and was not read again; to store all its rows, rename it or "
-            "set changedFiles=store"
+            f"{name} has changed since it was ingested, and was not read again; changedFiles=store stores all its "
+            "rows, and changedFiles=accept with fileKind=cumulative only the new and corrected ones"
             for name in self.changed
         )
         return [*skipped, *changed, *self.warnings, *self.schema_changes]
@@ -225,7 +239,7 @@ class Run:
         self._sink = SinkOptions.parse(self._writing, streaming=True)
         self._declared = self._parse_schema()
         self._frames: FileFrames | None = None
-        self._found = Classification()
+        self._found, self._advice = Classification(), list[str]()
         self._stored = next(map(self._schema, self._streams(plan.stream)), None)
         self._stored_columns = pa.schema([]) if self._stored is None else arrow_schema(self._stored)
         # A JDBC driver's options are not ours to validate.
@@ -236,13 +250,14 @@ class Run:
         if plan.format != "jdbc":
             types = {each.name: each.type for each in self._stored_columns} | dict(self._declared)
             texts = {name.lower() for name, kind in types.items() if kind == pa.string()}
-            self._listing = Listing(plan.source, self._options, plan.checkpoint or "", texts)
+            self._listing = Listing(plan.source, self._options, plan.checkpoint or "", texts, missing_ok=True)
         typed = plan.typed or (self._stored is not None and not plan.payload)
         self.shape = RecordShape(plan.payload, typed, plan.key, plan.event_time, plan.dead_letters)
 
     def load(self, checkpoint: Checkpoint) -> Checkpoint:
         plan, sink = self._plan, self._sink
         checkpoint.load(plan.stream, plan.sink_id or sink.sink_id, self._exists, reset=sink.reset)
+        self._kind(checkpoint)
         return checkpoint
 
     def open(self, checkpoint: Checkpoint) -> Checkpoint:
@@ -298,7 +313,7 @@ class Run:
             seconds=time.monotonic() - self._started,
             files=report.files + files,
             dead_letters=report.dead_letters + bad,
-            warnings=[*self._found.warnings, *(self._frames.warnings if self._frames else ())],
+            warnings=[*self._found.warnings, *(self._frames.warnings if self._frames else ()), *self._advice],
             schema_changes=list(dict.fromkeys([*report.schema_changes, *change.descriptions])),
         )
 
@@ -329,7 +344,9 @@ class Run:
             change, marker = self.schema_change(rows), self._marker(checkpoint.state.sink)
             columns = base64.b64encode(self._frames.schema.serialize()).decode()
             copies = {key: copy for each in files for key, copy in each.copies.items()}
-            batch = checkpoint.begin({each.id: each.known for each in files} | copies, columns, decisions)
+            records = {each.id: each.known for each in files} | copies
+            checkpoint.store_rows(self._rule.row_hashes(records.values()))
+            batch = checkpoint.begin(records, columns, decisions)
             identity = {"sinkid": batch.sink, "epoch": str(batch.epoch), "fingerprint": str(batch.token)}
             takeover = marker is not None and marker.query is not None
             counts = self._write(rows, change, identity | {"sinkidreset": str(takeover)}, files)
@@ -380,13 +397,14 @@ class Run:
         try:
             for key, file in files.items():
                 known = checkpoint.state.files[key]
-                finished = known.state == FileState.STORED and not self._is_unsettled(file, grown=bool(known.earlier))
-                if finished and clean(file, known):
+                if known.state == FileState.STORED and self._rule.may_clean(file, known) and clean(file, known):
                     removed[key] = known._replace(state=FileState.REMOVED)
         finally:
             checkpoint.note(removed)
 
     def _note(self, checkpoint: Checkpoint) -> None:
+        checkpoint.set_kind(self._kind(checkpoint))
+        checkpoint.store_rows(self._rule.row_hashes(self._found.notes.values()))
         checkpoint.note(self._found.notes)
         self._found.notes = {}
 
@@ -414,22 +432,67 @@ class Run:
         )
         return scanner.with_delimiter(self._listing.files) if options.format == "csv" else scanner
 
+    def _kind(self, checkpoint: Checkpoint) -> str:
+        """Return what the source's files are. Raises `OptionError`, and `JobError` if the source matches nothing."""
+        kind = self._options.file_kind or checkpoint.state.kind
+        self._options.check_kind(kind)
+        if kind != LOGS or not checkpoint.state.files:  # a log may be absent between its rotation and its next line
+            self._listing.require_match()
+        return kind
+
+    def _compare(self, checkpoint: Checkpoint, known: Mapping[str, FileRecord]) -> tuple[Scanner, Classification]:
+        """Apply the rule for the source's kind of files. Return a scanner for the new rows, and the result."""
+        kind, options, scanner = self._kind(checkpoint), self._options, self._scanner(checkpoint.state.decisions)
+        rules: dict[str, Callable[..., Rule]] = {
+            AUTO: Inventory,
+            LOGS: Logs,
+            DELIVERIES: Deliveries,
+            CUMULATIVE: partial(CumulativeExports, read_hashes=checkpoint.read_rows),
+        }
+        self._rule = rules[kind](known, self._listing, scanner, self._is_unsettled)
+        reasons = native_reasons(options, self.shape, self._rule.unrecognised)
+        if reasons and kind in (LOGS, CUMULATIVE):
+            raise OptionError(
+                f"fileKind={kind} reads parts of files, but {', '.join(reasons)} needs Spark's own reader, which "
+                "cannot; do without it, or set fileKind=deliveries"
+            )
+        surveys = survey_files(self._spark, scanner, self._rule)
+        scanner = scanner.with_dialect(surveys)
+        if records := upgraded(known, surveys, name_only=options.flag("fileNameOnly")):
+            scanner, found = self._compare(checkpoint, {**known, **records})
+            found.notes = records | found.notes
+            return scanner, found
+        return scanner, self._rule.classify(surveys, tails=not reasons)
+
+    def _compare_between_rotations(self, checkpoint: Checkpoint) -> tuple[Scanner, Classification]:
+        for _ in range(LISTINGS - 1 if self._kind(checkpoint) == LOGS else 0):
+            try:
+                return self._compare(checkpoint, checkpoint.state.files)
+            except JobError as error:
+                if CHANGED not in str(error):
+                    raise
+                self._listing = self._listing.again()
+        return self._compare(checkpoint, checkpoint.state.files)
+
+    def _should_recommend_kind(self, checkpoint: Checkpoint, found: Classification) -> bool:
+        """Return whether to recommend `fileKind`: with a checkpoint's first rows, and whenever a guess mattered."""
+        options, state = self._options, checkpoint.state
+        chosen = options.file_kind or state.kind != AUTO or options.get("fileIdentity")
+        guessed = found.changed or found.warnings or (found.deliveries and not state.files)
+        return bool(guessed) and not chosen and options.format in ("text", "json", "csv")
+
     def _classify(self, checkpoint: Checkpoint) -> Scanner:
         """Find the source's rows that are not yet ingested, and return a scanner to read them.
 
         Empty files are not recorded in the checkpoint, so they are read once they have content.
         """
-        listing, options, known = self._listing, self._options, checkpoint.state.files
-        files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
-        inventory = Inventory(known, listing, scanner, self._is_unsettled)
-        surveys = survey_files(self._spark, scanner, inventory)
-        scanner = scanner.with_dialect(surveys)
-        found = self._found = inventory.classify(
-            surveys, tails=not native_reasons(options, self.shape, inventory.unrecognised)
-        )
+        scanner, found = self._compare_between_rotations(checkpoint)
+        listing, known, files, self._found = self._listing, checkpoint.state.files, self._rule.files, found
+        self._advice = [CHOOSE_KIND] if self._should_recommend_kind(checkpoint, found) else []
         found.warnings += self._hidden_topic() if found.deliveries else []
-        stored = {each.name for each in known.values()} if listing.skipped else ()
-        reasons = {name: why for name, why in listing.skipped.items() if name not in stored or why == UPLOADING}
+        stored, read = {each.name for each in known.values() if listing.skipped}, {file.name for file in files}
+        excluded = {name: why for name, why in listing.skipped.items() if name not in read}
+        reasons = {name: why for name, why in excluded.items() if name not in stored or why == UPLOADING}
         reasons |= found.skipped
         reasons |= {file.name: "the file is empty" for file in listing.files if not file.size}
         new = {each.file.name for each in found.deliveries}
@@ -440,7 +503,7 @@ class Run:
             known_files=sum(file.name not in new and file.name not in reasons for file in files),
             skipped={name: reasons[name] for name in sorted(reasons, key=natural_key)},
             changed=found.changed,
-            warnings=found.warnings,
+            warnings=[*found.warnings, *self._advice],
         )
         for each in found.deliveries:
             if each.survey.error is not None:

@@ -32,6 +32,8 @@ _BINARY = {
     b"PAR1\x15": "a Parquet file",
     b"\x28\xb5\x2f\xfd": "Zstandard data",
 }
+_HOLE = bytes(4)
+"""The start of a log that was truncated while its writer kept its offset. UTF-32 text starts with fewer zeros."""
 _TAR = re.compile(rb".{257}ustar(\x0000|  \x00)", re.DOTALL)
 _BOMS = {
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -111,15 +113,24 @@ def take(items: Iterator[T], count: int, size: int, size_of: Callable[[T], int])
     return taken
 
 
-def decoded(chunks: Iterable[bytes], encoding: str | None = None, *, verify: bool = False) -> Iterator[bytes]:
+def decoded(
+    chunks: Iterable[bytes],
+    encoding: str | None = None,
+    *,
+    verify: bool = False,
+    on_hole: Callable[[int], None] | None = None,
+) -> Iterator[bytes]:
     """Decompress a text file's chunks if necessary, and yield them as UTF-8 without a BOM. Raises `InputError`.
 
     If no encoding is given or detected, the bytes are not validated. If `verify` is set, text that is evidently not in
-    the given encoding raises the error after the last chunk.
+    the given encoding raises the error after the last chunk. If `on_hole` is given, a run of zero bytes at the start is
+    skipped, and its length is passed to that function.
     """
     head, chunks = peek(chunks, 265, or_line=True)
     if compression := compression_of(head):
         head, chunks = peek(_decompressed(chunks, compression), 265, or_line=True)
+    if on_hole is not None and head.startswith(_HOLE):
+        head, chunks = peek(_after_zeros(chunks, on_hole), 265, or_line=True)
     for magic, kind in _BINARY.items():
         if head.startswith(magic):
             raise InputError(f"this is {kind}, not text; unpack or convert it, or choose another format")
@@ -179,6 +190,15 @@ def count_lines(data: bytes, separator: bytes | None = None) -> int:
     if separator or b"\r" not in data:
         return data.count(separator or b"\n")
     return data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
+
+
+def _after_zeros(chunks: Iterator[bytes], on_hole: Callable[[int], None]) -> Iterator[bytes]:
+    zeros, text = 0, b""
+    while not text and (chunk := next(chunks, None)) is not None:
+        text = chunk.lstrip(b"\0")
+        zeros += len(chunk) - len(text)
+    on_hole(zeros)
+    return chain([text] if text else [], chunks)
 
 
 def _encoding_of(head: bytes, encoding: str | None) -> str | None:

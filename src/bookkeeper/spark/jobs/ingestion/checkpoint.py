@@ -4,6 +4,7 @@
     CHECKPOINT/ingest/<epoch>.json            a later batch that is stored
     CHECKPOINT/ingest/<epoch>-<token>.json    an attempt to store a batch
     CHECKPOINT/ingest/<epoch>-notes.json      files that were renamed, removed or left out after that batch
+    CHECKPOINT/ingest/rows-<name>             the row hashes of the latest version of a cumulative export
 
 An attempt lists its files and is durable before they are read. The sink publishes the rows and the attempt's random
 token (in the sink's commit marker) in one transaction. So the marker says which attempt is stored, even after a crash
@@ -22,15 +23,19 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import google_crc32c
 from pyarrow import fs
 
 from ....streams.internal import Marker
 from ...errors import JobError
 from ...files import make_directory, publish, reach, sync_file
-from .identity import FileRecord, FileState
 from .query_checkpoint import query_id, stored_files
+from .reader_options import AUTO
+from .rule import FileRecord, FileState
 
-FORMAT = 3
+FORMAT = 4
+"""Adds `State.kind` and the fields of a record from `revised` on. A file that uses neither is written in format 3."""
+_FORMAT_3_FIELDS = FileRecord._fields.index("revised")
 COMPACT_EVERY = 100
 MAX_REMOVED = 100_000
 """How many of the files that `cleanSource` removed are remembered, to recognise one that is delivered again."""
@@ -68,6 +73,12 @@ class State:
     columns: str = ""
     """The columns seen so far, as an Arrow schema in Base64."""
     decisions: Decisions = field(default_factory=Decisions)
+    kind: str = AUTO
+    """The option `fileKind`, which later runs need not repeat."""
+
+    @property
+    def has_files(self) -> bool:
+        return any(each.state != FileState.FOLLOWED for each in self.files.values())
 
 
 class Checkpoint:
@@ -114,9 +125,9 @@ class Checkpoint:
             raise JobError(
                 f"the checkpoint {self._root} belongs to the sink {state.sink}, not {sink}; omit the sink id"
             )
-        if state.files and state.stream != stream and (exists(state.stream) or not exists(stream)):  # else renamed
+        if state.has_files and state.stream != stream and (exists(state.stream) or not exists(stream)):  # else renamed
             raise JobError(f"the checkpoint {self._root} belongs to the stream {state.stream}, not {stream}; {remedy}")
-        if state.files and not exists(stream):
+        if state.has_files and not exists(stream):
             raise JobError(f"the stream {stream} of the checkpoint {self._root} no longer exists; {remedy}")
         self.state = replace(state, stream=stream)
 
@@ -126,6 +137,25 @@ class Checkpoint:
             self._notes |= records
             self._store(f"{self.state.epoch}-notes.json", {"files": self._notes})
             self._update(records)
+
+    def set_kind(self, kind: str) -> None:
+        """Record what the source's files are."""
+        if kind != self.state.kind:
+            self.state, self._unsaved = replace(self.state, kind=kind), True
+            self.save()
+
+    def store_rows(self, hashes: Mapping[str, bytes]) -> None:
+        """Durably store row hashes by name, before the records that refer to them."""
+        for name, data in hashes.items():
+            self._write(f"rows-{name}", data + google_crc32c.value(data).to_bytes(4))
+
+    def read_rows(self, name: str) -> bytes:
+        """Return row hashes. Raises `JobError`."""
+        with suppress(FileNotFoundError), self._files.open_input_stream(f"{self._directory}/rows-{name}") as stream:
+            data = bytes(stream.read())
+            if data[-4:] == google_crc32c.value(data[:-4]).to_bytes(4):
+                return data[:-4]
+        raise JobError(f"the checkpoint {self._root} is damaged (rows-{name}); restore its newest copy")
 
     def save(self) -> None:
         """Write `state.json` if the checkpoint is new or due for compaction, and delete the batch files it replaces."""
@@ -142,7 +172,7 @@ class Checkpoint:
     def begin(self, files: Mapping[str, FileRecord], columns: str = "", decisions: Decisions | None = None) -> State:
         """Durably list the files of the next batch before it is written, with a token that identifies this attempt."""
         state, token, decisions = self.state, uuid.uuid4().hex, decisions or self.state.decisions
-        batch = State(state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions)
+        batch = State(state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions, state.kind)
         self._store(f"{batch.epoch}-{batch.token}.json", vars(batch))
         return batch
 
@@ -155,6 +185,10 @@ class Checkpoint:
         self._apply(batch)
         self._unsaved = (batch.epoch + 1) % COMPACT_EVERY == 0
         self.save()
+        if any(each.rows for each in batch.files.values()):  # no other attempt can be committed any more
+            used = {f"rows-{each.rows}" for each in self.state.files.values()}
+            for name in (name for name in self._names() - used if name.startswith("rows-")):
+                self._files.delete_file(f"{self._directory}/{name}")
 
     def _initial(self, stream: str, sink: str | None, reset: bool) -> State:
         query = query_id(self._files, self._root)
@@ -222,16 +256,28 @@ class Checkpoint:
     def _load(self, name: str) -> dict[str, Any]:
         with self._files.open_input_stream(f"{self._directory}/{name}") as stream:
             found: dict[str, Any] = dict(json.loads(stream.read()))
-        if (version := found.pop("format")) not in (1, 2, FORMAT):
+        if (version := found.pop("format")) not in (1, 2, 3, FORMAT):
             raise JobError(f"the checkpoint {self._root} has format {version}; this version supports format {FORMAT}")
         return found
 
-    def _store(self, name: str, content: Mapping[str, object]) -> None:
+    def _store(self, name: str, content: Mapping[str, Any]) -> None:
+        """Write a file in the oldest format that can hold it, so that an older release refuses only what it must."""
+        files = {key: each and _trimmed(each) for key, each in content["files"].items()}
+        recent = self.state.kind != AUTO or any(len(each or ()) > _FORMAT_3_FIELDS for each in files.values())
+        fields = {key: value for key, value in content.items() if key != "kind" or recent} | {"files": files}
+        self._write(name, json.dumps({"format": FORMAT if recent else 3, **fields}, default=asdict).encode())
+
+    def _write(self, name: str, data: bytes) -> None:
         temporary = f"{self._directory}/.{uuid.uuid4()}.tmp"
         with self._files.open_output_stream(temporary) as stream:
-            stream.write(json.dumps({"format": FORMAT, **content}, default=asdict).encode())
+            stream.write(data)
         sync_file(self._files, temporary)
         publish(self._files, temporary, f"{self._directory}/{name}")
+
+
+def _trimmed(known: FileRecord) -> tuple[object, ...]:
+    unused = not known.revised and known.rows is None and not known.partition
+    return known[:_FORMAT_3_FIELDS] if unused else known
 
 
 def _position(marker: Marker | None) -> tuple[int, str | None]:

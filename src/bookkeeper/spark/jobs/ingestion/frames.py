@@ -21,12 +21,13 @@ from . import direct, native
 from .checkpoint import Decisions
 from .columns import Columns
 from .csv_rows import CsvLayout
-from .identity import Delivery, Inventory
-from .listing import SourceFile, natural_key
+from .listing import SourceFile
 from .matching import FileColumns, Matcher
 from .reader_options import TIME_FORMATS, ReaderOptions
 from .records import RecordShape, with_parsed_time
-from .scanning import HADOOP_CODECS, ORIGIN, PROBLEM, TEXT, Scanner
+from .rotation import natural_key
+from .rule import Delivery, Rule
+from .scanning import ORIGIN, PROBLEM, TEXT, Scanner, needs_hadoop_codec
 from .survey import Part, Survey
 
 MIN_TASK_BYTES, MAX_TASK_BYTES, MAX_TASK_FILES = 4 << 20, 128 << 20, 250
@@ -40,14 +41,14 @@ S = TypeVar("S", bound=SourceFile | Delivery | Part)
 def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[SourceFile]) -> list[str]:
     """List the reasons why ingest must use Spark's file reader instead of its own parsers. Each is the name of an
     option, an SQL function or a compressed file that only Spark supports."""
-    packed = [file.name for file in files if options.format != "parquet" and file.name.endswith(HADOOP_CODECS)]
+    packed = [file.name for file in files if options.format != "parquet" and needs_hadoop_codec(file)]
     return [*options.spark_only(), *_FILE_FUNCTIONS.findall(" ".join(shape.expressions)), *packed[-1:]]
 
 
-def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) -> list[Survey]:
+def survey_files(spark: SparkSession, scanner: Scanner, rule: Rule) -> list[Survey]:
     """Fingerprint the files that the checkpoint does not recognise, in Spark tasks."""
-    files, probes = inventory.unrecognised, inventory.probes()
-    lengths = {file.name: found for file in files if (found := inventory.lengths(file))}
+    files, probes = rule.unrecognised, rule.probes()
+    lengths = {file.name: found for file in files if (found := rule.lengths(file))}
 
     def survey(some: list[SourceFile]) -> list[Survey]:
         return [scanner.survey(file, probes, lengths.get(file.name, ())) for file in some]
@@ -77,6 +78,8 @@ class FileFrames:
         reasons = native_reasons(options, shape, files)
         found = Columns() if reasons or options.format == "orc" else self._inspect(_parts(deliveries))
         reasons += [found.needs_spark] if found.needs_spark else []
+        if reasons and any(each.only is not None for each in deliveries):
+            raise JobError(f"Spark's own reader is needed because of {reasons[0]}, and cannot read a part of a file")
         self._native, self._stored, self._before = bool(reasons) or options.format == "orc", stored, decisions
         self.schema = earlier if stored is None else arrow_schema(stored)
         self._files: Mapping[str, FileColumns] = found.files
@@ -197,7 +200,7 @@ class FileFrames:
 
 
 def _parts(deliveries: Iterable[Delivery]) -> list[Part]:
-    return [part for each in deliveries for part in each.survey.parts(each.start, each.end)]
+    return [part for each in deliveries for part in each.parts]
 
 
 def _grouped(items: Sequence[S], max_items: int, max_bytes: int) -> list[list[S]]:

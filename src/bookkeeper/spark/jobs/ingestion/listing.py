@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
+import stat
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,10 +21,10 @@ from pyarrow import fs
 from ...errors import JobError, OptionError
 from ...files import locate, make_directory, open_files, publish, reach
 from .reader_options import ReaderOptions
+from .rotation import ROTATED, age_key, natural_key
 
 NOT_FOUND = "[PATH_NOT_FOUND]"
 UPLOADING = "the name of an unfinished upload; it is read once it is renamed, or if the source's pattern ends like it"
-ROTATED = re.compile(r"[.-]\d[\d_-]*(\.(gz|bz2|xz|zst))?$")
 _UPLOAD = re.compile(r"\.(filepart|part|partial|(cr|op)?download|te?mp|uploading|in-?progress)$", re.IGNORECASE)
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _GLOB = re.compile(r"[*?\[{\\]")
@@ -43,6 +45,9 @@ class SourceFile:
     path: str = ""
     """The file's path relative to the ingest's source directory."""
     inode: int = 0
+    device: int = 0
+    target: str = ""
+    """For a symbolic link, the path of the file that it leads to."""
 
     def has_changed(self) -> bool:
         files, path = open_files(self.address)
@@ -53,12 +58,6 @@ class SourceFile:
 
 def modified_ms(info: fs.FileInfo) -> int:
     return int(info.mtime_ns or 0) // 1_000_000
-
-
-def natural_key(name: str) -> tuple[Any, ...]:
-    """Return a sort key that compares paths by directory, ignoring case, with runs of digits as numbers."""
-    parts = (re.split(r"(\d+)", part.casefold()) for part in name.split("/"))
-    return [[int(run) if at % 2 else run for at, run in enumerate(runs)] for runs in parts], name
 
 
 def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
@@ -72,15 +71,28 @@ def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
 
 
 class Listing:
-    """The input files that a file name, directory or glob pattern selects. Raises `JobError` if nothing matches.
+    """The input files that a file name, directory or glob pattern selects.
 
     `texts` names the string columns, in lower case. Their partition values, such as `zip=01234`, keep leading zeros.
+    Raises `JobError` if nothing matches, unless `missing_ok` is set.
     """
 
-    def __init__(self, source: str, options: ReaderOptions, checkpoint: str, texts: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        source: str,
+        options: ReaderOptions,
+        checkpoint: str,
+        texts: Collection[str] = (),
+        *,
+        missing_ok: bool = False,
+    ) -> None:
+        self._arguments, self._missing = (source, options, checkpoint, texts), False
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
         """The reason for each file or directory that is left out, by name."""
+        self.uploads: list[SourceFile] = []
+        """The files that are left out because their names are temporary."""
+        self._directories: dict[str, list[fs.FileInfo]] = {}
         self._rotations: dict[str, dict[str, fs.FileInfo]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
@@ -95,15 +107,62 @@ class Listing:
             (self._add if info.is_file else self._walk)(info, name)
         self._order()
         self._normalize_numbers(texts)
+        if not missing_ok:
+            self.require_match()
+
+    def require_match(self) -> None:
+        if self._missing:
+            raise JobError(f"{NOT_FOUND} no file or directory matches {self._location.name}")
+
+    def again(self) -> Listing:
+        """List the same source again."""
+        return Listing(*self._arguments, missing_ok=True)
+
+    def without_links(self, *, hard: bool) -> list[SourceFile]:
+        """Return the files with only one name for each, and note the other names in `skipped`.
+
+        A file's own name wins over a symbolic link. Unless `hard` is set, each hard link counts as a file.
+        """
+        first: dict[object, SourceFile] = {}
+        links: dict[str, str] = {}
+        for file in sorted(self.files, key=lambda each: bool(each.target)):
+            original = first.setdefault((file.device, file.inode, file.partition), file)
+            if original is not file and file.inode and (hard or file.target):
+                links[file.name] = f"it is a link to {original.name}"
+        self.skipped |= links
+        return [file for file in self.files if file.name not in links]
+
+    def resolved(self, file: SourceFile) -> SourceFile:
+        """Return the file that a symbolic link leads to, or else `file` itself."""
+        if not file.target:
+            return file
+        at, path = self._location.at(file.target), file.target.removeprefix(f"{self._root}/")
+        return replace(file, name=at.name, address=str(at), path=path, target="")
+
+    def beside(self, name: str, *, below: bool = False) -> dict[str, fs.FileInfo]:
+        """Return the files in the directory of the file `name`, by name, whether or not the source selects them.
+        With `below`, add those in its direct subdirectories."""
+        directory = dirname(name)
+        if not self._location.is_local:
+            directory = directory.partition("://")[2]
+            directory = directory if self._location.is_s3 else "/" + directory.partition("/")[2]
+        entries = list(self._entries(directory))
+        for info in self._entries(directory) if below else ():
+            if info.type is fs.FileType.Directory and self._location.at(info.path).name not in self._own:
+                entries += self._entries(info.path)
+        return {self._location.at(info.path).name: info for info in entries if info.is_file}
+
+    def unselected(self, info: fs.FileInfo, partition: tuple[tuple[str, str | None], ...]) -> SourceFile:
+        """Describe a file that `beside` has found."""
+        return replace(self._file(info, info.path), partition=partition)
 
     def last_rotation(self, file: SourceFile) -> SourceFile | None:
         """Return a log file's newest rotation, such as `app.log.1`, even if the source's glob pattern excludes it."""
         path = open_files(file.address)[1]
         if (directory := dirname(path)) not in self._rotations:
             found = self._rotations[directory] = {}
-            with suppress(OSError):  # access to a named file does not imply that to its directory
-                entries = sorted(self._system.get_file_info(fs.FileSelector(directory)), key=modified_ms)
-                found |= {ROTATED.sub("", at.path): at for at in entries if at.is_file and ROTATED.search(at.path)}
+            entries = sorted(self._entries(directory), key=modified_ms)
+            found |= {ROTATED.sub("", at.path): at for at in entries if at.is_file and ROTATED.search(at.path)}
         return self._file(info, info.path) if (info := self._rotations[directory].get(path)) else None
 
     def clean(self, file: SourceFile) -> bool:
@@ -121,10 +180,16 @@ class Listing:
             publish(self._system, path, target)
         return True
 
+    def _entries(self, directory: str) -> list[fs.FileInfo]:
+        if directory not in self._directories:
+            self._directories[directory] = []
+            with suppress(OSError):  # access to a named file does not imply that to its directory
+                self._directories[directory] = self._system.get_file_info(fs.FileSelector(directory))
+        return self._directories[directory]
+
     def _match(self, pattern: str) -> dict[str, fs.FileInfo]:
         matches = {info.path: info for each in _alternatives(pattern) for info in self._expand(each)}
-        if not matches:
-            raise JobError(f"{NOT_FOUND} no file or directory matches {self._location.name}")
+        self._missing = not matches
         return {path: info for path, info in matches.items() if not self._is_excluded(info)}
 
     def _expand(self, pattern: str) -> list[fs.FileInfo]:
@@ -173,6 +238,7 @@ class Listing:
             self._skip(info, "does not match pathGlobFilter")
         elif suffix and not any(each.endswith(suffix[0]) for each in (pattern, self._location.name)):
             self._skip(info, UPLOADING)
+            self.uploads.append(self._file(info, root))
         else:
             self.files.append(self._file(info, root))
 
@@ -180,10 +246,9 @@ class Listing:
         below = "" if self._options.flag("recursiveFileLookup") else info.path.removeprefix(self._base or root)
         pairs = (part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
         partition = tuple((unquote(name), None if value == _NULL else unquote(value)) for name, value in pairs)
-        at, path, inode = self._location.at(info.path), info.path.removeprefix(self._root).lstrip("/"), 0
-        with suppress(OSError):
-            inode = os.stat(info.path).st_ino if isinstance(self._system, fs.LocalFileSystem) else 0
-        return SourceFile(at.name, str(at), info.size, modified_ms(info), partition, path, inode)
+        at, path = self._location.at(info.path), info.path.removeprefix(self._root).lstrip("/")
+        identity = _local_identity(info.path) if isinstance(self._system, fs.LocalFileSystem) else (0, 0, "")
+        return SourceFile(at.name, str(at), info.size, modified_ms(info), partition, path, *identity)
 
     def _skip(self, info: fs.FileInfo, reason: str) -> None:
         self.skipped[self._location.at(info.path).name] = reason
@@ -203,9 +268,37 @@ class Listing:
         oldest = max((file.modified for file in self.files), default=0) - 1000 * self._options.max_age
         self.skipped |= {file.name: "older than maxFileAge" for file in self.files if file.modified < oldest}
         recent = {file.name: file for file in self.files if file.modified >= oldest}
-        self.files = [recent[name] for name in sorted(recent, key=natural_key)]
+        self.files = _oldest_rotation_first([recent[name] for name in sorted(recent, key=natural_key)])
         if self._options.get("latestFirst") is not None:
             self.files.sort(key=lambda file: file.modified, reverse=self._options.flag("latestFirst"))
+
+
+def _local_identity(path: str) -> tuple[int, int, str]:
+    """Return a file's inode and device, and its path if `path` is a symbolic link."""
+    try:
+        status = os.lstat(path)
+        target = ""
+        if stat.S_ISLNK(status.st_mode):
+            status, target = os.stat(path), os.path.realpath(path)
+            if dirname(target) == os.path.realpath(dirname(path)):  # keep the source's spelling of the directory
+                target = f"{dirname(path)}/{basename(target)}"
+    except OSError:
+        return 0, 0, ""
+    return status.st_ino, status.st_dev, target
+
+
+def _oldest_rotation_first(files: list[SourceFile]) -> list[SourceFile]:
+    """Reorder each log and its rotations among their own places. Numbered files such as `part.1` stay as they are."""
+    places: dict[str, list[int]] = defaultdict(list)
+    for at, file in enumerate(files):
+        places[ROTATED.sub("", file.name)].append(at)
+    ordered = list(files)
+    for log, some in places.items():
+        if len(some) > 1 and (log.endswith(".log") or any(files[at].name == log for at in some)):
+            by_age = sorted((age_key(files[at].name, files[at].modified, log), at) for at in some)
+            for place, (_, at) in zip(some, by_age, strict=True):
+                ordered[place] = files[at]
+    return ordered
 
 
 def is_number(value: str) -> bool:

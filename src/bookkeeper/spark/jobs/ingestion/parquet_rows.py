@@ -100,6 +100,17 @@ def parquet_batches(
             yield _with_nanos(batch, next(nanos).select(int96)) if int96 else batch
 
 
+def row_texts(batch: pa.RecordBatch) -> list[bytes]:
+    """Return a text for each row that is equal for equal rows, whatever the order of columns, or added null ones."""
+    columns = {
+        name.lower(): (column.cast(pa.string()) if pa.types.is_temporal(column.type) else column).to_pylist()
+        for name, column in zip(batch.schema.names, batch.columns, strict=True)
+    }
+    names = sorted(columns)
+    rows = ([(name, columns[name][row]) for name in names] for row in range(batch.num_rows))
+    return [repr([pair for pair in row if pair[1] is not None]).encode() for row in rows]
+
+
 def _with_nanos(batch: pa.RecordBatch, nanos: pa.RecordBatch) -> pa.RecordBatch:
     for name in nanos.schema.names:
         if not _any_nanos(batch[name], nanos[name]):

@@ -14,8 +14,9 @@ from ...values import choice, flag, number, seconds, size
 LISTING = (
     "maxFilesPerTrigger", "maxBytesPerTrigger", "maxFileAge", "latestFirst", "fileNameOnly", "recursiveFileLookup",
     "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", "skipCopies", "fileIdentity", "changedFiles",
-    "settleTime", "checkColumns",
+    "settleTime", "checkColumns", "fileKind",
 )  # fmt: skip
+AUTO, LOGS, DELIVERIES, CUMULATIVE = FILE_KINDS = ("auto", "logs", "deliveries", "cumulative")
 TIME_FORMATS = {"date": "dateFormat", "timestamp": "timestampFormat", "timestamp_ntz": "timestampNTZFormat"}
 _TEXT = ("encoding", "charset", "lineSep")
 PARSING = {
@@ -50,8 +51,9 @@ class ReaderOptions:
         self.delimiter = "\t" if delimiter == r"\t" else delimiter
         self.line_separator = None if format == "csv" else (self.get("lineSep") or "").encode() or None
         self.skip_rows: int | None = number(given, "skipRows", None, least=0)
+        self.file_kind = choice(given, "fileKind", FILE_KINDS) if "filekind" in given else None
         self.file_identity = choice(given, "fileIdentity", ("auto", "path", "content"))
-        self.changed_files = choice(given, "changedFiles", ("auto", "store", "skip"))
+        self.changed_files = choice(given, "changedFiles", ("auto", "store", "skip", "accept"))
         self.clean_source = choice(given, "cleanSource", ("off", "delete", "archive"))
         if self.clean_source == "archive" and "sourcearchivedir" not in given:
             raise OptionError("cleanSource=archive needs sourceArchiveDir")
@@ -66,6 +68,23 @@ class ReaderOptions:
 
     def flag(self, name: str, default: bool = False) -> bool:
         return flag(self.given, name, default)
+
+    def check_kind(self, kind: str) -> None:
+        """Raise `OptionError` if an option or the format contradicts what `kind` says about the files."""
+        if self.changed_files == "accept" and kind != CUMULATIVE:
+            raise OptionError("changedFiles=accept needs fileKind=cumulative")
+        conflicts = {
+            "fileIdentity": kind != AUTO and self.file_identity != "auto",
+            "changedFiles": kind == LOGS and self.changed_files != "auto",
+            "skipCopies": kind in (DELIVERIES, CUMULATIVE) and "skipcopies" in self.given,
+            "fileNameOnly": kind in (LOGS, CUMULATIVE) and self.flag("fileNameOnly"),
+            "latestFirst": kind in (LOGS, CUMULATIVE) and self.flag("latestFirst"),
+            "wholetext": kind in (LOGS, CUMULATIVE) and self.flag("wholetext"),
+        }
+        for name in filter(conflicts.get, conflicts):
+            raise OptionError(f"{name} does not apply to fileKind={kind}; remove it, or set fileKind=auto")
+        if (kind, self.format) in ((LOGS, "parquet"), (LOGS, "orc"), (CUMULATIVE, "orc")):
+            raise OptionError(f"fileKind={kind} cannot read a part of a {self.format} file; set fileKind=deliveries")
 
     def ignored(self) -> list[str]:
         """Return the names of the given options that have no effect because they belong to another input format."""

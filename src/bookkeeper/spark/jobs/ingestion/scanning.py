@@ -6,6 +6,7 @@ error that makes the rest of a file unreadable raises `JobError`.
 
 from __future__ import annotations
 
+import io
 import re
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -22,8 +23,10 @@ from ....streams.internal import (
     MAX_ROW_BYTES,
     NOT_UTF8,
     InputError,
+    Int64s,
     blocks,
     buffers,
+    compression_of,
     decoded,
     is_utf8,
     lines,
@@ -50,6 +53,7 @@ ORIGIN = pa.schema({FILE: pa.string(), LINE: pa.int64(), TEXT: pa.binary(), PROB
 CHUNK_BYTES = 1 << 20
 BATCH_ROWS, BATCH_BYTES, BATCH_CELLS = 4096, 1 << 20, 1 << 20
 HADOOP_CODECS = (".deflate", ".lz4", ".snappy", ".zst", ".zstd")
+_ARROW_CODECS = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
 DELIMITER_FILES, COMPARED_LINES = 20, 100_000
 CHANGED = "changed during the ingest; run it again when the file is complete"
 
@@ -88,6 +92,44 @@ def chunks_of(stream: pa.NativeFile, start: int, end: int) -> Iterator[bytes]:
         yield chunk
 
 
+def needs_hadoop_codec(file: SourceFile) -> bool:
+    """Return whether a file is compressed in a way that only Spark's own reader supports."""
+    if not file.name.endswith(HADOOP_CODECS):
+        return False
+    with opened(file) as stream:
+        return _arrow_codec(stream) is None
+
+
+def _arrow_codec(stream: pa.NativeFile) -> str | None:
+    return _ARROW_CODECS.get(b"".join(chunks_of(stream, 0, 4)))
+
+
+def _unpacked(stream: pa.NativeFile, size: int) -> Iterator[bytes]:
+    """Yield a file's bytes, decompressed if it has one of the compressions that Python's standard library lacks."""
+    if (codec := _arrow_codec(stream)) is None:
+        yield from chunks_of(stream, 0, size)
+        return
+    try:
+        with pa.CompressedInputStream(_Borrowed(stream), codec) as text:
+            yield from iter(lambda: bytes(text.read(CHUNK_BYTES)), b"")
+    except OSError as error:
+        raise InputError(f"the {codec} data is truncated or damaged: {error}") from None
+
+
+class _Borrowed(io.RawIOBase):
+    """Reads a file from its start, and leaves it open when it is closed."""
+
+    def __init__(self, stream: pa.NativeFile) -> None:
+        self._stream = stream
+        stream.seek(0)
+
+    def read(self, size: int = -1) -> bytes:
+        return bytes(self._stream.read(size))
+
+    def readable(self) -> bool:
+        return True
+
+
 @dataclass(frozen=True)
 class Scanner:
     """Fingerprints source files, finds their columns and reads them, with the options and dialect of one ingest run."""
@@ -123,21 +165,20 @@ class Scanner:
         """Return a scanner whose CSV delimiter, if not yet set, is detected from the first multi-column file."""
         for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
             with suppress(JobError):  # the survey reports errors
-                if not file.name.endswith(HADOOP_CODECS) and (layout := self.csv_layout(file)).used > 1:
+                if not needs_hadoop_codec(file) and (layout := self.csv_layout(file)).used > 1:
                     return replace(self, delimiter=layout.dialect.delimiter)
         return self
 
     def csv_layout(self, file: SourceFile) -> CsvLayout:
         with opened(file) as stream:
-            text = decoded(chunks_of(stream, 0, file.size), self.options.encoding)
-            return CsvLayout.read(text, self.options, self.delimiter)
+            return CsvLayout.read(self._decode(stream, file), self.options, self.delimiter)
 
     def survey(self, file: SourceFile, probes: Probes | None = None, lengths: Collection[int] = ()) -> Survey:
         """Fingerprint a file up to its listed size and detect its layout. A parse error is noted in the result."""
         found = Survey(file)
         with opened(file) as stream:
             try:
-                if self.options.format in ("text", "json", "csv") and not file.name.endswith(HADOOP_CODECS):
+                if self.options.format in ("text", "json", "csv") and not needs_hadoop_codec(file):
                     self._survey_text(stream, found, probes or {}, lengths)
                 else:
                     found.whole = whole_content(file, chunks_of(stream, 0, file.size))
@@ -173,10 +214,22 @@ class Scanner:
 
     def line_checksums(self, file: SourceFile) -> Iterator[int]:
         with opened(file) as stream:
-            for block in blocks(
-                decoded(chunks_of(stream, 0, file.size), self.options.encoding), self.options.line_separator
-            ):
+            for block in blocks(self._decode(stream, file), self.options.line_separator):
                 yield from line_checksums(block, self.options.line_separator)
+
+    def row_texts(self, part: Part) -> Iterator[tuple[Sequence[int] | Int64s, list[bytes]]]:
+        """Yield the line numbers and texts of the rows in a part of a file, in batches, as `scan` will count them."""
+        with opened(part.file) as stream:
+            if self.options.format == "parquet":
+                for batch in parquet_rows.parquet_batches(stream):
+                    yield [0] * len(batch), parquet_rows.row_texts(batch)
+            elif self.options.format == "csv":
+                for rows in self._csv_batches(part, stream, lambda _: None):
+                    yield rows.lines, rows.texts().to_pylist()
+            else:
+                read = replace(self, parse_json=False)._json if self.options.format == "json" else self._lines
+                for arrays in read(part, stream, pa.schema([]), lambda _: None):
+                    yield arrays[LINE].to_pylist(), arrays[TEXT].to_pylist()
 
     def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
         """Return whether a file's text starts with all of another's. Stops reading at the first difference."""
@@ -192,7 +245,15 @@ class Scanner:
 
     def _decoded(self, file: SourceFile) -> Generator[bytes, None, None]:
         with opened(file) as stream:
-            yield from decoded(chunks_of(stream, 0, file.size), self.options.encoding)
+            yield from self._decode(stream, file)
+
+    def _decode(
+        self, stream: pa.NativeFile, file: SourceFile, on_hole: Callable[[int], None] = lambda _: None, **more: bool
+    ) -> Iterator[bytes]:
+        """Yield a file's text as UTF-8, without leading zero bytes unless the options make them data."""
+        options = self.options
+        binary = options.flag("wholetext") or b"\0" in (options.line_separator or b"")
+        return decoded(_unpacked(stream, file.size), options.encoding, on_hole=None if binary else on_hole, **more)
 
     def must_read(self, part: Part) -> bool:
         """Return whether finding the columns of a part of a file requires reading its rows."""
@@ -263,9 +324,9 @@ class Scanner:
 
     def _survey_text(self, stream: pa.NativeFile, found: Survey, probes: Probes, lengths: Collection[int]) -> None:
         options, file = self.options, found.file
-        head, raw = peek(chunks_of(stream, 0, file.size), 4096)
-        found.seek = utf8_offset(head, options.encoding)
-        sample, text = tee(decoded(raw, options.encoding))
+        codec = _arrow_codec(stream)
+        packed = codec or compression_of(b"".join(chunks_of(stream, 0, 16)))
+        sample, text = tee(self._decode(stream, file, lambda zeros: setattr(found, "hole", zeros)))
         custom = self.has_spark_dialect
         if options.format == "csv" and not custom:
             found.layout = CsvLayout.read(sample, options, self.delimiter)
@@ -276,12 +337,21 @@ class Scanner:
             found.whole = whole_content(file, text)
         else:
             LineSurvey(found, options.line_separator, probes, lengths).read(blocks(text, options.line_separator))
+        if not packed:
+            head = b"".join(chunks_of(stream, found.hole, min(file.size, found.hole + 4096)))
+            offset = utf8_offset(head, options.encoding)
+            found.seek = None if offset is None else found.hole + offset
+        if found.seek is None:
+            found.cuts = []
+        if codec:
+            digest = whole_content(file, chunks_of(stream, 0, file.size)).digest
+            found.former[digest] = found.whole.digest, found.whole.end.offset
 
     def _text(self, part: Part, stream: pa.NativeFile) -> Iterator[bytes]:
         """Yield the text of a range of a file. Raises `JobError` if the text changed after the ingest was planned."""
         start, end, at, crc = part.start.offset, part.end.offset, 0, part.start.crc
         if part.seek is None:
-            chunks = decoded(chunks_of(stream, 0, part.file.size), self.options.encoding, verify=True)
+            chunks = self._decode(stream, part.file, verify=True)
         else:
             at, chunks = start, chunks_of(stream, part.seek + start, part.seek + end)
         for chunk in chunks:
@@ -341,7 +411,8 @@ class Scanner:
         }
         textual = self.options.format == "csv"
         with opened(file) as stream:
-            for arrays in read(part, stream, schema, lambda message: warn(f"{file.name}: {message}")):
+            batches = read(part, stream, schema, lambda message: warn(f"{file.name}: {message}"))
+            for arrays in batches if part.only is None else _selected(batches, part.only):
                 count, step = len(arrays[LINE]), BATCH_CELLS // len(fields) + 1
                 for at in range(0, count, step):
                     columns, size = [], min(step, count - at)
@@ -445,6 +516,16 @@ def _with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
     if not problems:
         return earlier
     return pa.array([found or problems.get(row) for row, found in enumerate(earlier.to_pylist())], pa.string())
+
+
+def _selected(batches: Iterable[_Arrays], rows: Int64s) -> Iterator[_Arrays]:
+    """Keep only the rows with these ascending indexes, which count through all batches."""
+    start = 0
+    for arrays in batches:
+        end = start + len(arrays[LINE])
+        wanted = buffers.wrap(rows[np.searchsorted(rows, start) : np.searchsorted(rows, end)] - start)
+        yield {name: column.take(wanted) for name, column in arrays.items()}
+        start = end
 
 
 def _has_text(column: pa.Array) -> bool:

@@ -24,6 +24,9 @@ from .listing import SourceFile
 CUT_BYTES = 8 << 20
 BANNER_LINES, HEAD_DIGITS, ENDING_LINES = 20, 4, 4
 
+AFTER_HOLE = -1
+"""The key in `Probes` for files that start with zero bytes."""
+
 Layout = CsvLayout | JsonLayout | None
 Probes = Mapping[int, Collection[int]]
 """The lengths of already ingested files, by the checksum of their first line."""
@@ -69,6 +72,8 @@ class Part:
     """The bytes that these rows take in the file; an estimate unless it is plain text."""
     seek: int | None
     last: bool
+    only: Int64s | None = None
+    """The ascending indexes of the rows to read, counted from `start`. None reads all."""
 
 
 @dataclass
@@ -92,6 +97,15 @@ class Survey:
     """Why the rows cannot be read."""
     active: bool = False
     """The file has changed since it was listed."""
+    hole: int = 0
+    """The number of zero bytes before the text, which offsets and digests leave out."""
+    former: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """The digest and length of a prefix, by the digest that checkpoint formats 2 and 3 have for it if that differs.
+    They hashed leading zeros, and the compressed bytes of Zstandard files."""
+
+    def undivided(self) -> Part:
+        """Return all rows as one part."""
+        return Part(self.file, self.layout, self.start, self.whole.end, self.file.size, self.seek, True)
 
     def parts(self, start: Mark, end: Mark) -> list[Part]:
         marks = [start, *(cut for cut in self.cuts if start.offset < cut.offset < end.offset), end]
@@ -148,6 +162,7 @@ class LineSurvey:
         self._csv = found.layout if isinstance(found.layout, CsvLayout) else None
         self._regular, self._inside = True, False
         self._open_row: Mark | None = None
+        self._with_hole: Fingerprint | None = None
 
     def read(self, blocks: Iterable[bytes]) -> None:
         """Read a file's text, and store its fingerprint and split points in its `Survey`. Raises `InputError`."""
@@ -161,11 +176,12 @@ class LineSurvey:
             at = content.mark.offset
             for length in sorted(each - at for each in self._lengths if at < each <= at + len(block)):
                 found.resumes[content.digest(block[:length])] = self._resume(block, length)
+            self._hash_with_hole(block)
             content.add(block)
             if self._ends_row(block) and terminated:
                 found.complete = Prefix(content.mark, content.digest(), lines, head)
                 cut = found.cuts[-1] if found.cuts else found.start
-                if self._regular and found.seek is not None and content.mark.offset - cut.offset >= CUT_BYTES:
+                if self._regular and content.mark.offset - cut.offset >= CUT_BYTES:
                     found.cuts.append(content.mark)
         found.whole = Prefix(content.mark, content.digest(), lines, head)
 
@@ -174,10 +190,25 @@ class LineSurvey:
         for block in blocks:
             head = block[: max(0, self._csv.offset - self._content.mark.offset)] if self._csv else b""
             if head:
+                self._hash_with_hole(head)
                 self._content.add(head)
                 self._found.start = self._content.mark
             if len(head) < len(block):
                 yield block[len(head) :]
+
+    def _hash_with_hole(self, block: bytes) -> None:
+        """Fill in `Survey.former` for the next block of a file that starts with zeros."""
+        found, at = self._found, self._content.mark.offset
+        if not 0 < found.hole <= MAX_ROW_BYTES:  # more zeros were refused
+            return
+        if self._with_hole is None:
+            self._with_hole = Fingerprint(found.file, self._separator)
+            self._with_hole.add(bytes(found.hole))
+            self._lengths.update(self._probes.get(AFTER_HOLE, ()))
+        for end in (each - found.hole - at for each in self._lengths):
+            if 0 < end <= len(block):
+                found.former[self._with_hole.digest(block[:end])] = self._content.digest(block[:end]), at + end
+        self._with_hole.add(block)
 
     def _outer_lines(self, block: bytes) -> list[int]:
         if missing := BANNER_LINES - len(self._first):

@@ -1,0 +1,287 @@
+"""What all rules for recognising source files share: the checkpoint's records, the result, and its final check.
+
+The option `fileKind` selects a rule: `logs`, `deliveries` or `cumulative`, or `identity` if it is not set. A rule
+compares the listing with the checkpoint and decides which rows are new. Whatever it decides, each byte of each file
+must be stored, proven to repeat stored data, or named in the report. `Rule.classify` asserts that before any write.
+"""
+
+from __future__ import annotations
+
+import uuid
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum, auto
+from posixpath import basename, dirname
+from typing import NamedTuple
+
+from ....streams.internal import Int64s
+from .listing import Listing, SourceFile
+from .scanning import Scanner
+from .survey import AFTER_HOLE, BANNER_LINES, HEAD_DIGITS, Mark, Part, Prefix, Probes, Resume, Survey
+
+PROBES_PER_LINE, EARLIER_VERSIONS = 100, 8
+UNSETTLED = "it may still be written to"
+_TORN = "{}: line {} was stored before it was complete, and is now stored in full; settleTime holds such a line back"
+_HOLE = "{}: skipped {:,} zero bytes at its start, which truncation leaves if the writer does not append"
+
+
+class FileState(StrEnum):
+    STORED = auto()
+    PARTIAL = auto()  # stored but for its last line
+    REMOVED = auto()  # stored, then removed by cleanSource or by the rotation of a log
+    COPY = auto()
+    FRAGMENT = auto()
+    CHANGED = auto()
+    FOLLOWED = auto()  # not a file, but a log's name; its rotations are read from the time `modified` on
+
+
+STORED_STATES, COPY_STATES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileState.FRAGMENT)
+
+
+class FileRecord(NamedTuple):
+    """The ingest checkpoint's record of one source file. Fields that older checkpoint formats lack have defaults."""
+
+    name: str
+    size: int | None
+    modified: int
+    path: str = ""
+    state: str = FileState.STORED
+    digest: str = ""
+    length: int = 0
+    lines: Sequence[int] | None = None
+    earlier: Sequence[str] = ()  # the digests that it had before it grew
+    original: str = ""  # for a copy, the file that its content was stored from; for a log, its former name or its link
+    head: str | None = None
+    inode: int = 0
+    inherited: int = 0  # the length that counts as stored only because a file with another path had it
+    revised: bool = False  # format 3 would compute another digest for this file
+    rows: str | None = None  # for a cumulative export, the name of its row hashes; empty once it has a successor
+    partition: Sequence[Sequence[str | None]] = ()  # for a followed log
+
+    @property
+    def may_be_banner(self) -> bool:
+        return bool(self.lines) and self.head is not None and len(self.head) < BANNER_LINES * HEAD_DIGITS
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """The range of a file's rows that an ingest run must store, and what to checkpoint for the file afterwards."""
+
+    id: str
+    known: FileRecord
+    survey: Survey
+    start: Mark
+    end: Mark
+    copies: dict[str, FileRecord] = field(default_factory=dict)
+    """Other records that are checkpointed along with its rows. Until then, a copy can replace a truncated original."""
+    only: Int64s | None = None
+    """The indexes of the rows to store, if the others of the range repeat stored rows."""
+
+    @property
+    def file(self) -> SourceFile:
+        return self.survey.file
+
+    @property
+    def size(self) -> int:
+        return self.file.size * (self.end.offset - self.start.offset) // max(1, self.survey.whole.end.offset)
+
+    @property
+    def parts(self) -> list[Part]:
+        if self.only is None:
+            return self.survey.parts(self.start, self.end)
+        return [replace(self.survey.undivided(), only=self.only)]
+
+
+@dataclass
+class Classification:
+    """The result of comparing source files with the ingest checkpoint: rows to store, skipped files and warnings."""
+
+    deliveries: list[Delivery] = field(default_factory=list)
+    notes: dict[str, FileRecord | None] = field(default_factory=dict)
+    """The checkpoint's file records that change without any rows being stored, as after a rename. None deletes one."""
+    skipped: dict[str, str] = field(default_factory=dict)
+    changed: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+class Rule(ABC):
+    """Finds the rows that are not yet ingested, by comparing source files with the checkpoint. The caller fingerprints
+    the files in the attribute `unrecognised`, and passes the results to `classify`."""
+
+    files: list[SourceFile]
+    """The files that are not empty, each under one name."""
+    unrecognised: list[SourceFile]
+
+    def __init__(
+        self, known: Mapping[str, FileRecord], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
+    ) -> None:
+        self._listing, self._scanner, self._is_unsettled = listing, scanner, is_unsettled
+        self._checkpoint, self._found, self._tails = known, Classification(), True
+        self._name_only = scanner.options.flag("fileNameOnly")
+        self._ids: dict[str, str] = defaultdict(lambda: uuid.uuid4().hex[:16])  # of new records, by name
+        self._warnings: dict[str, list[str]] = defaultdict(list)
+        self._deliveries: dict[str, Delivery] = {}
+        self._proven: set[str] = set()  # the names of files that repeat stored rows by other evidence than a digest
+        self._claimed: set[str] = set()  # the records that are matched to a file
+        self._prepare()
+
+    def probes(self) -> Probes:
+        """Return the lengths of recently ingested files, keyed by the checksum of their first line. Hashing an unknown
+        file up to these lengths shows whether it is one of them, renamed and perhaps extended."""
+        found: dict[int, set[int]] = defaultdict(set)
+        for key, each in reversed(list(self._checkpoint.items())) if self.unrecognised else ():
+            for first in (each.lines[0], AFTER_HOLE) if each.lines and self._may_be_continued(key) else ():
+                if len(found[first]) < PROBES_PER_LINE:
+                    found[first].add(each.length)
+        return dict(found)
+
+    @abstractmethod
+    def lengths(self, file: SourceFile) -> list[int]:
+        """Return the lengths of the stored files that `file` most likely continues, whatever its first line."""
+
+    def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
+        """Return which rows of the source files must be ingested, in order. Pass `tails=False` if the reader can only
+        read whole files."""
+        found, self._tails, self._scanner = self._found, tails, self._scanner.with_dialect(surveys)
+        self._decide(surveys)
+        found.deliveries = list(self._deliveries.values())
+        found.changed.sort()
+        for each in found.deliveries:
+            if each.survey.hole and tails and each.start == each.survey.start:
+                self._warn(_HOLE, each.file.name, each.survey.hole)
+        for texts in self._warnings.values():
+            found.warnings += texts if len(texts) <= 10 else [f"{texts[0]} (likewise {len(texts) - 1:,} more files)"]
+        missed = self._unaccounted(surveys)
+        assert not missed, f"rows of {missed} are neither stored, nor repeats, nor reported"
+        return found
+
+    def may_clean(self, file: SourceFile, known: FileRecord) -> bool:
+        """Return whether `cleanSource` may remove a stored file."""
+        return not self._is_unsettled(file, bool(known.earlier))
+
+    def row_hashes(self, records: Iterable[FileRecord | None]) -> dict[str, bytes]:  # noqa: ARG002
+        """Return the data that must be in the checkpoint before these records are, by name."""
+        return {}
+
+    @abstractmethod
+    def _prepare(self) -> None:
+        """Set `files` and `unrecognised`, without reading a file."""
+
+    @abstractmethod
+    def _decide(self, surveys: Sequence[Survey]) -> None:
+        """Fill in `_deliveries`, in the order in which to store them, and the rest of `_found`."""
+
+    def _may_be_continued(self, key: str) -> bool:
+        return key not in self._claimed
+
+    def _path(self, path: str) -> str:
+        return basename(path) if self._name_only else path
+
+    def _warn(self, notice: str, *values: object) -> None:
+        self._warnings[notice].append(notice.format(*values))
+
+    def _deliver_whole(self, survey: Survey, *, closed: bool = False) -> Delivery | None:
+        """Store a new file from its start. `closed` says that nothing more will be written to it."""
+        key = self._ids[survey.file.name]
+        if (prefix := self._settled(survey, closed=closed)) is not None:
+            self._deliveries[key] = Delivery(key, record_of(survey, prefix), survey, survey.start, prefix.end)
+        return self._deliveries.get(key)
+
+    def _deliver_rest(self, key: str, old: FileRecord, survey: Survey, *, closed: bool = False) -> FileRecord | None:
+        """Store the rows by which a file extends the stored file `old`. Return its new record, if any can be stored."""
+        resume = survey.resumes[old.digest]
+        torn = resume.start.offset < old.length
+        prefix = self._settled(survey, grown=resume.terminated or torn, closed=closed)
+        if prefix is None or prefix.end.offset <= old.length:
+            return None
+        earlier = [*old.earlier[:1], *[*old.earlier[1:], old.digest][1 - EARLIER_VERSIONS :]]
+        known = record_of(survey, prefix)._replace(earlier=earlier, inherited=old.inherited)
+        if torn:
+            self._warn(_TORN, known.name, resume.start.line)
+        if prefix.end.offset > resume.start.offset:
+            self._deliveries[key] = Delivery(key, known, survey, resume.start, prefix.end)
+        else:
+            self._found.notes[key] = known
+        return known
+
+    def _settled(self, survey: Survey, *, grown: bool = False, closed: bool = False) -> Prefix | None:
+        """Return the part of a file that is safe to ingest now. If the file may still be growing, that is only its
+        complete lines, or None if none can be ingested yet."""
+        complete = survey.complete if self._tails and survey.error is None else None
+        terminated = complete is not None and complete.end == survey.whole.end
+        if terminated or not (survey.active or (not closed and self._is_unsettled(survey.file, grown))):
+            return survey.whole
+        part = f" from line {complete.end.line}" if complete and complete.lines else ""
+        self._found.skipped[survey.file.name + part] = UNSETTLED
+        return complete if part else None
+
+    def _record_with(self, owner: str, key: str, known: FileRecord) -> None:
+        """Checkpoint a record once the rows of the record `owner` are stored."""
+        delivery = self._deliveries.get(owner)
+        (delivery.copies if delivery else self._found.notes)[key] = known
+
+    def _unaccounted(self, surveys: Sequence[Survey]) -> list[str]:
+        """Return the files with bytes that are not stored, proven to be repeats, or named in the report.
+
+        This uses only the checkpoint, the surveys and the result, so that it does not share a rule's mistakes.
+        """
+        found, surveyed = self._found, {each.file.name: each for each in surveys}
+        named = {*found.skipped, *found.changed, *self._proven}
+        deliveries = {each.file.name: each for each in found.deliveries}
+        kept = [each for each in self._checkpoint.values() if each.state != FileState.CHANGED]
+        versions = {(each.size, each.modified) for each in kept if each.state != FileState.PARTIAL}
+        digests = {digest for each in kept for digest in (each.digest, *each.earlier)} if surveys else set()
+        missed = []
+        for file in (each for each in self.files if each.name not in named):
+            if (survey := surveyed.get(file.name)) is None:
+                missed += [] if (file.size, file.modified) in versions else [file.name]
+                continue
+            resumes = [*survey.resumes.items(), (survey.whole.digest, Resume(0, survey.whole.end, True))]
+            covered = max([survey.start.offset, *(at.start.offset for digest, at in resumes if digest in digests)])
+            if (delivery := deliveries.get(file.name)) and delivery.start.offset <= covered:
+                covered = max(covered, delivery.end.offset)
+            held = survey.complete and f"{file.name} from line {survey.complete.end.line}" in named
+            end = survey.complete.end if survey.complete and held else survey.whole.end
+            missed += [file.name] if covered < end.offset else []
+        return missed
+
+
+def record_of(survey: Survey, prefix: Prefix | None = None) -> FileRecord:
+    file, (end, digest, lines, head) = survey.file, prefix or survey.whole
+    state = FileState.STORED if end == survey.whole.end else FileState.PARTIAL
+    known = FileRecord(file.name, file.size, file.modified, file.path, state, digest, end.offset, lines)
+    return known._replace(head=head, inode=file.inode, revised=bool(survey.hole or survey.former))
+
+
+def upgraded(known: Mapping[str, FileRecord], surveys: Sequence[Survey], *, name_only: bool) -> dict[str, FileRecord]:
+    """Return new versions of the records that older checkpoint formats made for these files.
+
+    A record of format 1 has no digest, and gets that of a file with its size and time and a related name. One of format
+    2 or 3 may have a digest that is now computed differently.
+    """
+    former = {digest: (survey, *now) for survey in surveys for digest, now in survey.former.items()}
+    found: dict[str, FileRecord] = {}
+    by_time: dict[int, list[str]] = defaultdict(list)
+    for key, old in known.items():
+        if old.digest in former and not old.revised:
+            survey, digest, length = former[old.digest]
+            _, _, lines, head = survey.whole
+            lines = [*lines[:1], *old.lines[1:]] if lines and old.lines else lines
+            head = head[: len(old.head)] if old.head else head
+            found[key] = old._replace(digest=digest, length=length, lines=lines, head=head, revised=True)
+        elif not old.digest and old.state == FileState.STORED:
+            by_time[old.modified].append(key)
+    unmatched = {each.file.name: each for each in surveys} if by_time else {}
+    for moved in False, True:
+        for file in [each.file for each in unmatched.values()]:
+            for key in by_time.get(file.modified, ()):
+                name, size = known[key][:2]
+                rotated = dirname(name) == dirname(file.name) and file.name.startswith(f"{name}.")
+                same = name == file.name or (name_only and basename(name) == basename(file.name))
+                related = rotated or name.endswith(f"/{file.path}") if moved else same
+                if related and key not in found and size in (None, file.size):
+                    found[key] = record_of(unmatched.pop(file.name))._replace(name=name)
+                    break
+    return found

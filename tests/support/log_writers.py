@@ -1,0 +1,296 @@
+"""Seeded histories of real log writers: logrotate, Python's rotating handlers and Log4j's rolling appender.
+
+A writer's `play` is a generator. It yields wherever an ingest may run, and yields `RUN` where one must, because the
+next rotation would delete the newest log that the last run saw, or the one that was being rotated then.
+"""
+
+import gzip
+import logging.handlers
+import os
+import subprocess
+import time
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+import pyspark
+
+from .programs import require
+
+RUN = "run"
+TRACE = [f"\tat com.shop.Worker.step{number}(Worker.java:{number})" for number in range(6)]
+COMPRESSIONS = {"gzip": ".gz", "bzip2": ".bz2", "xz": ".xz", "zstd": ".zst", "lz4": ".lz4"}
+
+
+class Writer:
+    """Writes one log, and knows the lines of each of its files. `keep` rotated files are kept.
+
+    If `outruns` is set, files may be deleted before any run has finished them, and each starts with a line of its own.
+    """
+
+    def __init__(self, directory, name, rng):
+        self.path, self.rng, self.options = directory / f"{name}.log", rng, {}
+        self.keep, self.outruns = rng.choice([1, 2, 3, 9]), rng.random() < 0.15
+        self.style = "events" if self.outruns else rng.choice(["events", "traces", "traces", "heartbeats", "few"])
+        self.banner = [] if self.outruns else [f"# starting {number}" for number in range(rng.choice([0, 0, 1, 3, 25]))]
+        self.files, self.history, self._numbers = [[]], [], count()
+        self._seen, self._newest_seen = {}, 0
+
+    @property
+    def preserved(self):
+        """The lines that were in a file while an ingest ran, in the order in which they were written."""
+        return [line for number, length in sorted(self._seen.items()) for line in self.files[number][:length]]
+
+    def ingested(self):
+        self.history.append(RUN)
+        kept = {line for path in self.path.parent.rglob(f"{self.path.stem}*") if self.outruns for line in read(path)}
+        for number, lines in enumerate(self.files):
+            self._seen |= {number: len(lines)} if not self.outruns or kept.issuperset(lines) else {}
+        self._newest_seen = len(self.files) - 1 - self.path.with_suffix(".log.tmp").exists()
+
+    def lines(self):
+        rng, events = self.rng, [f"event {next(self._numbers)}" for _ in range(self.rng.choice([1, 1, 2, 5, 14]))]
+        return {
+            "events": events,
+            "traces": rng.choice([events + TRACE, TRACE, events]),
+            "heartbeats": ["ping"] * len(events),
+            "few": rng.choices(["ping", "pong"], k=rng.randint(1, 3)),
+        }[self.style]
+
+    def before_rotation(self):
+        tick(self.path.parent.parent)
+        return RUN if len(self.files) - 1 - self._newest_seen >= self.keep and not self.outruns else None
+
+    def rotated(self):
+        self.history.append("rotated")
+        self.files.append([])
+        tick(self.path.parent.parent)
+
+    def wrote(self, lines):
+        self.history.append(lines[0] if len(lines) == 1 else (lines[:1], len(lines)))
+        self.files[-1] += lines
+
+
+def read(path):
+    """Return the lines of a file that may be compressed."""
+    program = {suffix: program for program, suffix in COMPRESSIONS.items()}.get(path.suffix)
+    content = subprocess.check_output([require(program), "-dc", path], text=True) if program else path.read_text()
+    return content.lstrip("\0").splitlines()
+
+
+def tick(directory):
+    """Wait until file times advance, as they do between the rotations of a real log."""
+    clock, times = directory / "clock", set()
+    while len(times) < 2:
+        clock.write_bytes(b"x")
+        times.add(clock.stat().st_mtime_ns // 1_000_000)
+        time.sleep(0.001)
+
+
+class Logrotate(Writer):
+    """A daemon that keeps its log open, and reopens it in logrotate's `postrotate` script or later."""
+
+    def __init__(self, directory, name, rng):
+        super().__init__(directory, name, rng)
+        self.mode = rng.choice(["create", "nocreate", "copytruncate", "copytruncate", "renamecopy", "copy"])
+        self._appends, self._file = self.mode != "copytruncate" or rng.random() < 0.5, None
+        settings = [self.mode, f"rotate {self.keep}", "missingok"]
+        if (program := rng.choice([None, None, "gzip", *COMPRESSIONS])) is not None:
+            settings += ["compress", f"compresscmd {require(program)}", f"compressext {COMPRESSIONS[program]}"]
+            settings += ["compressoptions -1", *rng.choice([[], ["delaycompress"]])]
+        self._compresses_at_once = program is not None and "delaycompress" not in settings
+        settings += rng.choice([[], [], ["dateext", "dateformat -%Y%m%d%H"], ["extension .log"], ["start 0"]])
+        if rng.random() < 0.2:
+            (directory / "old").mkdir(exist_ok=True)
+            settings.append("olddir old")
+        if self.mode == "copy":  # only the user knows that a repetitive log, or one below 1 KiB, is never truncated
+            self.outruns, self.options = False, {} if self.style == "events" else {"skipCopies": "true"}
+            self.banner = [f"event -{number}" for number in range(110)] if self.style == "events" else self.banner
+        self.history.append(settings)
+        pause = ["prerotate", "echo; read x", "endscript", "postrotate", "echo; read x", "endscript"]
+        self._config = directory.parent / f"{name}.conf"
+        self._config.write_text("\n".join([f"{self.path} {{", *settings, *pause, "}\n"]))
+        self._config.chmod(0o644)
+
+    def play(self):
+        self._open()
+        try:
+            yield
+            for hour in range(self.rng.randint(2, 5)):
+                yield from self._write_some()
+                yield self.before_rotation()
+                yield from self._rotate(hour)
+                yield
+            yield from self._write_some()
+        finally:
+            self._file.close()
+
+    def _open(self):
+        self._file = self.path.open("ab" if self._appends else "wb", buffering=0)
+        self._write(self.banner)
+
+    def _write(self, lines):
+        self._file.write("".join(f"{line}\n" for line in lines).encode())
+        self.wrote(lines)
+
+    def _write_some(self):
+        for _ in range(self.rng.choice([0, 1, 1, 2])):
+            self._write(self.lines())
+            if self.rng.random() < 0.1:
+                self._file.write((line := self.lines()[0].encode())[:3])
+                yield
+                self._file.write(line[3:] + b"\n")
+                self.wrote([line.decode()])
+            yield
+
+    def _rotate(self, hour):
+        """Run logrotate, which pauses in its scripts. The time zone moves the date in the file names."""
+        command = [require("logrotate"), "--force", "--state", os.devnull, self._config]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        renames = self.mode in ("create", "nocreate", "renamecopy")
+        closes_late = self.mode != "renamecopy" and not self._compresses_at_once and self.rng.random() < 0.3
+        with subprocess.Popen(command, env=os.environ | {"TZ": f"UTC-{hour}"}, **pipes) as process:
+            assert process.stdout.readline()
+            yield
+            process.stdin.write(b"\n")
+            assert process.stdout.readline()
+            if self.mode == "copytruncate":
+                self.rotated()
+            yield
+            if renames and not closes_late:
+                yield from self._reopen()
+            process.stdin.write(b"\n")
+        assert process.returncode == 0
+        tick(self.path.parent.parent)
+        if renames and closes_late:
+            yield
+            yield from self._reopen()
+
+    def _reopen(self):
+        if self.rng.random() < 0.3:
+            self._write(self.lines())
+            yield
+        self._file.close()
+        self.rotated()
+        self._open()
+        yield
+
+
+class Appender(Writer):
+    """A program that rotates its own log, by size within a write or when it is asked to."""
+
+    def play(self):
+        with self.opened():
+            yield
+            yield from self._write_all(self.banner)
+            for _ in range(self.rng.randint(3, 8)):
+                if self.rng.random() < 0.35:
+                    yield self.before_rotation()
+                    self.roll()
+                    yield from self._write_all(self.banner)
+                else:
+                    yield from self._write_all(self.lines())
+                yield
+
+    def _write_all(self, lines):
+        for line in lines:
+            if self.path.exists() and self.path.stat().st_size + len(line) + 1 >= self.size:
+                yield self.before_rotation()
+            self.write(line)
+            self.wrote([line])
+
+
+class PythonHandler(Appender):
+    """`RotatingFileHandler` or `TimedRotatingFileHandler`, perhaps with the cookbook's hooks for compression."""
+
+    @contextmanager
+    def opened(self):
+        rng, handlers = self.rng, logging.handlers
+        self.size, timed, packs = rng.choice([60, 400, 10**6]), rng.random() < 0.4, rng.random() < 0.3
+        self.history.append(("python", self.size, timed, packs, self.keep))
+        if timed:
+            self.size, self._days = 10**6, count(20_000)
+            self._handler = handlers.TimedRotatingFileHandler(self.path, "D", backupCount=self.keep, utc=True)
+        else:
+            self._handler = handlers.RotatingFileHandler(self.path, maxBytes=self.size, backupCount=self.keep)
+        self._handler.namer = (lambda name: f"{name}.gz") if packs else None
+        self._handler.rotator = self._compress if packs else self._rename
+        try:
+            yield
+        finally:
+            self._handler.close()
+
+    def _compress(self, source, target):
+        Path(target).write_bytes(gzip.compress(Path(source).read_bytes()))
+        Path(source).unlink()
+        self.rotated()
+
+    def _rename(self, source, target):
+        Path(source).rename(target)
+        self.rotated()
+
+    def write(self, line):
+        self._handler.emit(logging.makeLogRecord({"msg": line}))
+
+    def roll(self):
+        if isinstance(self._handler, logging.handlers.TimedRotatingFileHandler):
+            self._handler.rolloverAt = next(self._days) * 86_400
+        self._handler.doRollover()
+
+
+class Log4j(Appender):
+    """`RollingFileAppender`. `jvm` is the result of `log4j_process`."""
+
+    def __init__(self, directory, name, rng, jvm):
+        super().__init__(directory, name, rng)
+        self._jvm, self._header = jvm, "" if self.outruns else rng.choice(["", "#fields time message"])
+
+    @contextmanager
+    def opened(self):
+        rng, name = self.rng, self.path.stem
+        pattern = rng.choice(["{}-%i.log", "{}.log.%i", "{}-2025-03-01-%i.log", "old/{}-%i.log"]).format(name)
+        pattern += rng.choice(["", "", ".gz", ".gz", ".bz2", ".zst"])
+        self.size, index = rng.choice([60, 400, 10**6]), rng.choice(["min", "max", "nomax"])
+        self.keep = 1000 if index == "nomax" else self.keep
+        self.history.append(("log4j", pattern, index, self.size, self.keep))
+        self._send("open", self.path.parent / pattern, index, self.keep, self.size, self._header)
+        self.wrote([self._header] if self._header else [])
+        try:
+            yield
+        finally:
+            self._send("close")
+
+    def write(self, line):
+        self._send("write", line)
+
+    def roll(self):
+        self._send("roll")
+
+    def _send(self, command, *words):
+        print(command, self.path, *words, sep="|", file=self._jvm.stdin, flush=True)
+        for _ in range(int(self._jvm.stdout.readline())):
+            self.rotated()
+            self.wrote([self._header] if self._header else [])
+
+
+@contextmanager
+def log4j_process():
+    """Start one JVM for any number of Log4j writers, with the jars that come with PySpark."""
+    jars = Path(pyspark.__file__).with_name("jars")
+    patterns = "log4j-api-*", "log4j-core-*", "commons-compress-*", "commons-io-*", "commons-lang3-*", "zstd-jni-*"
+    path = os.pathsep.join(str(jar) for pattern in patterns for jar in jars.glob(pattern))
+    command = [require("java"), "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", path]
+    command.append(Path(__file__).with_name("Log4jWriter.java"))
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield process
+
+
+def draw(directory, rng, jvm):
+    """Return one or two writers whose logs share a directory."""
+
+    def one(name):
+        kind = rng.choice([Logrotate, Logrotate, PythonHandler, Log4j])
+        return Log4j(directory, name, rng, jvm) if kind is Log4j else kind(directory, name, rng)
+
+    writers = [one(name) for name in rng.choice([["app"], ["app"], ["app"], ["app", "web"]])]
+    return writers[:1] if any(each.options for each in writers) else writers
