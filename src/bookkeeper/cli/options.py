@@ -62,6 +62,11 @@ class PasswordOptions:
         return lines[0] if lines else b""
 
 
+def java_option(name: str, *aliases: str, **options: Any) -> Any:
+    """Declare an option of Java's scripts, whose long name also works with one dash: `--force` and `-force`."""
+    return typer.Option(name, name.removeprefix("-"), *aliases, **options)
+
+
 def duration_option(
     *flags: str, unit: str = "s", whole: bool = False, min: float = 0, max: float = math.inf, **options: Any
 ) -> Any:

@@ -11,7 +11,7 @@ import typer
 from ..administration import Admin, LedgerOutcome, Progress
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
-from .options import JsonOption, bookie_ids, grouped, rate_option
+from .options import JsonOption, bookie_ids, grouped, java_option, rate_option
 from .output import EXIT_USAGE, console, fail, print_error, print_json, print_line, print_notice, showing_progress, sure
 from .session import Access, administer, announce
 from .settings import ClusterOptions
@@ -21,34 +21,16 @@ from .settings import ClusterOptions
 class RecoverOptions:
     """The options of `recover`, which re-replicates the ledgers of given bookies."""
 
-    query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False
-    dry_run: Annotated[
-        bool, typer.Option("--dryrun", "-dryrun", "-dr", help="Print the planned moves; change nothing.")
-    ] = False
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False
-    ledger_id: Annotated[
-        int | None, typer.Option("--ledger", "-ledger", "-l", min=0, help="Recover only this ledger.")
-    ] = None
-    skip_open: Annotated[
-        bool, typer.Option("--skipOpenLedgers", "-skipOpenLedgers", "-sk", help="Skip open ledgers.")
-    ] = False
+    query: Annotated[bool, java_option("--query", "-q", help="Only list the affected ledgers.")] = False
+    dry_run: Annotated[bool, java_option("--dryrun", "-dr", help="Print the planned moves; change nothing.")] = False
+    force: Annotated[bool, java_option("--force", "-f", help="Do not ask for confirmation.")] = False
+    ledger_id: Annotated[int | None, java_option("--ledger", "-l", min=0, help="Recover only this ledger.")] = None
+    skip_open: Annotated[bool, java_option("--skipOpenLedgers", "-sk", help="Skip open ledgers.")] = False
     delete_cookie: Annotated[
-        bool,
-        typer.Option(
-            "--deleteCookie",
-            "-deleteCookie",
-            "-d",
-            help="Delete the bookies' cookies if no ledger needs them any more.",
-        ),
+        bool, java_option("--deleteCookie", "-d", help="Delete the bookies' cookies if no ledger needs them any more.")
     ] = False
     skip_unrecoverable: Annotated[
-        bool,
-        typer.Option(
-            "--skipUnrecoverableLedgers",
-            "-skipUnrecoverableLedgers",
-            "-sku",
-            help="Skip unrecoverable ledgers and exit with 0.",
-        ),
+        bool, java_option("--skipUnrecoverableLedgers", "-sku", help="Skip unrecoverable ledgers and exit with 0.")
     ] = False
     rate: Annotated[
         int | None,
@@ -176,7 +158,7 @@ def _print_query(records: list[LedgerMetadata], sources: list[BookieId], as_json
 @grouped
 def decommissionbookie(
     cluster: ClusterOptions,
-    bookie: Annotated[str, typer.Option("--bookieid", "-bookieid", help="Id of the permanently stopped bookie.")],
+    bookie: Annotated[str, java_option("--bookieid", help="Id of the permanently stopped bookie.")],
 ) -> None:
     """Wait until autorecovery has re-replicated the ledgers of a stopped bookie, then delete its cookie.
 

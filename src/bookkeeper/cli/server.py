@@ -28,7 +28,7 @@ from ..types import BookieId
 from ..version import missing_for_bookies
 from . import directory_lock
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
-from .options import grouped
+from .options import grouped, java_option
 from .output import execute, fail, print_line, print_notice, text_of
 from .settings import ConfOption, Sources
 
@@ -44,7 +44,7 @@ MAX_INSTANCES = 64
 
 
 def _overrides(key: str, long: str, short: str) -> Any:
-    return typer.Option(f"--{long}", f"-{long}", f"-{short}", help=f"Overrides {key}.")
+    return java_option(f"--{long}", f"-{short}", help=f"Overrides {key}.")
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class StartOptions:
         bool, typer.Option("--readonly", "--readOnly", "-readOnly", "-r", help="Start read-only and stay read-only.")
     ] = False
     with_autorecovery: Annotated[
-        bool, typer.Option("--withAutoRecovery", "-withAutoRecovery", help="Run autorecovery in the bookie's process.")
+        bool, java_option("--withAutoRecovery", help="Run autorecovery in the bookie's process.")
     ] = False
 
     def overrides(self, sources: Sources) -> dict[str, Any]:

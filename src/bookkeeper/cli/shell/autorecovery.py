@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ...administration import Admin, CheckKind
-from ..options import JsonOption, duration_option, grouped
+from ..options import JsonOption, duration_option, grouped, java_option
 from ..output import EXIT_USAGE, console, fail, print_json, print_line
 from ..session import administer
 from ..settings import ClusterOptions
@@ -16,27 +16,17 @@ from ..settings import ClusterOptions
 @grouped
 def listunderreplicated(
     cluster: ClusterOptions,
-    missing: Annotated[
-        str, typer.Option("--missingreplica", "-missingreplica", "-mr", help="Only ledgers that miss this bookie.")
-    ] = "",
+    missing: Annotated[str, java_option("--missingreplica", "-mr", help="Only ledgers that miss this bookie.")] = "",
     excluding: Annotated[
-        str,
-        typer.Option(
-            "--excludingmissingreplica", "-excludingmissingreplica", "-emr", help="Omit ledgers that miss this bookie."
-        ),
+        str, java_option("--excludingmissingreplica", "-emr", help="Omit ledgers that miss this bookie.")
     ] = "",
     print_missing: Annotated[
-        bool, typer.Option("--printmissingreplica", "-printmissingreplica", "-pmr", help="Print the missing bookies.")
+        bool, java_option("--printmissingreplica", "-pmr", help="Print the missing bookies.")
     ] = False,
     print_worker: Annotated[
-        bool,
-        typer.Option(
-            "--printreplicationworkerid", "-printreplicationworkerid", "-prw", help="Print each ledger's worker."
-        ),
+        bool, java_option("--printreplicationworkerid", "-prw", help="Print each ledger's worker.")
     ] = False,
-    only_count: Annotated[
-        bool, typer.Option("--onlydisplayledgercount", "-onlydisplayledgercount", "-c", help="Print only the count.")
-    ] = False,
+    only_count: Annotated[bool, java_option("--onlydisplayledgercount", "-c", help="Print only the count.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """List under-replicated ledgers."""
@@ -70,8 +60,8 @@ def whoisauditor(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 @grouped
 def autorecovery(
     cluster: ClusterOptions,
-    enable: Annotated[bool, typer.Option("--enable", "-enable", "-e", help="Enable autorecovery.")] = False,
-    disable: Annotated[bool, typer.Option("--disable", "-disable", "-d", help="Disable autorecovery.")] = False,
+    enable: Annotated[bool, java_option("--enable", "-e", help="Enable autorecovery.")] = False,
+    disable: Annotated[bool, java_option("--disable", "-d", help="Disable autorecovery.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Enable or disable autorecovery for the whole cluster. Without options, print its state."""
@@ -109,7 +99,7 @@ def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False
 @grouped
 def lostbookierecoverydelay(
     cluster: ClusterOptions,
-    get: Annotated[bool, typer.Option("--get", "-get", "-g", help="Print the delay.")] = False,
+    get: Annotated[bool, java_option("--get", "-g", help="Print the delay.")] = False,
     seconds: Annotated[
         int | None, duration_option("--set", "-set", "-s", whole=True, help="New delay in seconds.")
     ] = None,
@@ -142,16 +132,12 @@ def triggeraudit(cluster: ClusterOptions) -> None:
 def forceauditchecks(
     cluster: ClusterOptions,
     all_ledgers: Annotated[
-        bool,
-        typer.Option("--checkallledgerscheck", "-checkallledgerscheck", "-calc", help="The check of all ledgers."),
+        bool, java_option("--checkallledgerscheck", "-calc", help="The check of all ledgers.")
     ] = False,
     placement: Annotated[
-        bool,
-        typer.Option("--placementpolicycheck", "-placementpolicycheck", "-ppc", help="The placement policy check."),
+        bool, java_option("--placementpolicycheck", "-ppc", help="The placement policy check.")
     ] = False,
-    replicas: Annotated[
-        bool, typer.Option("--replicascheck", "-replicascheck", "-rc", help="The replicas check.")
-    ] = False,
+    replicas: Annotated[bool, java_option("--replicascheck", "-rc", help="The replicas check.")] = False,
 ) -> None:
     """Make the selected periodic checks run as soon as the next auditor starts."""
     chosen = {

@@ -14,7 +14,7 @@ from ...administration import BookieState, Progress, Renamed
 from ...bookie.node.identity import identify
 from ...errors import IllegalOpError
 from ...types import BookieId
-from ..options import JsonOption, bookie_ids, duration_option, grouped
+from ..options import JsonOption, bookie_ids, duration_option, grouped, java_option
 from ..output import EXIT_ERROR, EXIT_USAGE, confirm_on_terminal, console, fail, print_error, print_json, print_notice
 from ..session import Session, announce, run_on_cluster
 from ..settings import ClusterOptions
@@ -25,25 +25,19 @@ from .offline.bookie import open_bookie
 class RenameOptions:
     """The rate, limit and output options of a bookie id change."""
 
-    per_second: Annotated[
-        int, typer.Option("--updatespersec", "-updatespersec", "-s", help="Maximum ledger updates per second.")
-    ] = 5
+    per_second: Annotated[int, java_option("--updatespersec", "-s", help="Maximum ledger updates per second.")] = 5
     reads: Annotated[
         int | None,
-        typer.Option(
+        java_option(
             "--maxOutstandingReads",
-            "-maxOutstandingReads",
             "-r",
             help="Maximum concurrent metadata reads. Default: five times --updatespersec.",
         ),
     ] = None
-    limit: Annotated[
-        int | None, typer.Option("--limit", "-limit", "-l", metavar="N", help="Process at most N ledgers.")
-    ] = None
-    verbose: Annotated[
-        str,
-        typer.Option("--verbose", "-verbose", "-v", metavar="true|false", help="Report progress on stderr."),
-    ] = "false"
+    limit: Annotated[int | None, java_option("--limit", "-l", metavar="N", help="Process at most N ledgers.")] = None
+    verbose: Annotated[str, java_option("--verbose", "-v", metavar="true|false", help="Report progress on stderr.")] = (
+        "false"
+    )
     every: Annotated[
         int,
         duration_option(
@@ -56,10 +50,9 @@ class RenameOptions:
         ),
     ] = 10
     dry_run: Annotated[
-        bool,
-        typer.Option("--dryrun", "-dryrun", "-dr", help="Count the ledgers that would be updated; change nothing."),
+        bool, java_option("--dryrun", "-dr", help="Count the ledgers that would be updated; change nothing.")
     ] = False
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False
+    force: Annotated[bool, java_option("--force", "-f", help="Do not ask for confirmation.")] = False
     as_json: JsonOption = False
 
     def check(self) -> None:
@@ -84,9 +77,7 @@ Ids = tuple[BookieId, BookieId]
 @grouped
 def updateledgers(
     cluster: ClusterOptions,
-    kind: Annotated[
-        str, typer.Option("--bookieId", "-bookieId", "-b", metavar="hostname|ip", help="Form of the new id.")
-    ],
+    kind: Annotated[str, java_option("--bookieId", "-b", metavar="hostname|ip", help="Form of the new id.")],
     pace: RenameOptions,
 ) -> None:
     """Switch this bookie's id between its IP address and its host name in all ledger metadata.
@@ -113,10 +104,8 @@ def updateledgers(
 @grouped
 def update_bookie_in_ledger(
     cluster: ClusterOptions,
-    source: Annotated[
-        str, typer.Option("--srcBookie", "-srcBookie", "-sb", help="Old bookie id. It must not be registered.")
-    ],
-    destination: Annotated[str, typer.Option("--destBookie", "-destBookie", "-db", help="New bookie id.")],
+    source: Annotated[str, java_option("--srcBookie", "-sb", help="Old bookie id. It must not be registered.")],
+    destination: Annotated[str, java_option("--destBookie", "-db", help="New bookie id.")],
     pace: RenameOptions,
 ) -> None:
     """Replace one bookie id with another in all ledger metadata.

@@ -9,7 +9,7 @@ import typer
 from ...admin.java_formats import cluster_info, size_text
 from ...administration import Admin, BookieAddress, BookieServiceInfo, BookieState
 from ...errors import BookieNotFoundError
-from ..options import JsonOption, grouped
+from ..options import JsonOption, grouped, java_option
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, print_notice
 from ..session import Access, administer
 from ..settings import ClusterOptions
@@ -18,10 +18,10 @@ from ..settings import ClusterOptions
 @grouped
 def listbookies(
     cluster: ClusterOptions,
-    readwrite: Annotated[bool, typer.Option("--readwrite", "-readwrite", "-rw", help="List writable bookies.")] = False,
-    readonly: Annotated[bool, typer.Option("--readonly", "-readonly", "-ro", help="List read-only bookies.")] = False,
+    readwrite: Annotated[bool, java_option("--readwrite", "-rw", help="List writable bookies.")] = False,
+    readonly: Annotated[bool, java_option("--readonly", "-ro", help="List read-only bookies.")] = False,
     every: Annotated[
-        bool, typer.Option("--all", "-all", "-a", help="List all bookies that have a cookie, running or not.")
+        bool, java_option("--all", "-a", help="List all bookies that have a cookie, running or not.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,7 +84,7 @@ def clusterinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 
 @grouped
 def endpointinfo(
-    bookie: Annotated[str, typer.Option("--bookieid", "-bookieid", "-b", help="Bookie id, usually host:port.")],
+    bookie: Annotated[str, java_option("--bookieid", "-b", help="Bookie id, usually host:port.")],
     cluster: ClusterOptions,
     as_json: JsonOption = False,
 ) -> None:

@@ -4,26 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from ...metadata.uri import parse_service_uri
-from ..options import JsonOption, grouped
+from ..options import JsonOption, grouped, java_option
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, sure
 from ..session import Access, administer, announce
 from ..settings import ClusterOptions
 
 NonInteractiveOption = Annotated[
-    bool,
-    typer.Option(
-        "--nonInteractive",
-        "-nonInteractive",
-        "-n",
-        help="Do not prompt; fail if data exists, unless --force is given.",
-    ),
+    bool, java_option("--nonInteractive", "-n", help="Do not prompt; fail if data exists, unless --force is given.")
 ]
-ForceFormatOption = Annotated[
-    bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
-]
+ForceFormatOption = Annotated[bool, java_option("--force", "-f", help="With -n, format even if data exists.")]
 
 
 @grouped
@@ -70,23 +60,15 @@ def nukeexistingcluster(
     cluster: ClusterOptions,
     root: Annotated[
         str | None,
-        typer.Option(
-            "--zkledgersrootpath",
-            "-zkledgersrootpath",
-            "-p",
-            help="Proceed only if the metadata service URI has this root path.",
-        ),
+        java_option("--zkledgersrootpath", "-p", help="Proceed only if the metadata service URI has this root path."),
     ] = None,
     instance_id: Annotated[
         str | None,
-        typer.Option(
-            "--instanceid",
-            "-instanceid",
-            "-i",
-            help="Proceed only if the cluster has this instance id (see `whatisinstanceid`).",
+        java_option(
+            "--instanceid", "-i", help="Proceed only if the cluster has this instance id (see `whatisinstanceid`)."
         ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, java_option("--force", "-f", help="Do not ask for confirmation.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Remove a cluster and all its ledgers from the metadata store. Fails while a bookie is registered.

@@ -12,7 +12,7 @@ import typer
 
 from ...errors import CorruptMetadata
 from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie
-from ..options import JsonOption, bookie_ids, grouped
+from ..options import JsonOption, bookie_ids, grouped, java_option
 from ..output import EXIT_USAGE, fail, print_json, print_line
 from ..session import administer, announce
 from ..settings import ClusterOptions
@@ -62,23 +62,16 @@ def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: Json
 @grouped
 def cookie_generate(
     bookie: BookieArgument,
-    journal_dirs: Annotated[
-        str, typer.Option("--journal-dirs", "-journal-dirs", "-j", help="The bookie's journalDirectories.")
-    ],
-    ledger_dirs: Annotated[
-        str, typer.Option("--ledger-dirs", "-ledger-dirs", "-l", help="The bookie's ledgerDirectories.")
-    ],
-    output: Annotated[Path, typer.Option("--output-file", "-output-file", "-o", help="File to write.")],
+    journal_dirs: Annotated[str, java_option("--journal-dirs", "-j", help="The bookie's journalDirectories.")],
+    ledger_dirs: Annotated[str, java_option("--ledger-dirs", "-l", help="The bookie's ledgerDirectories.")],
+    output: Annotated[Path, java_option("--output-file", "-o", help="File to write.")],
     cluster: ClusterOptions,
     index_dirs: Annotated[
-        str | None,
-        typer.Option("--index-dirs", "-index-dirs", "-ix", help="The bookie's indexDirectories, if set."),
+        str | None, java_option("--index-dirs", "-ix", help="The bookie's indexDirectories, if set.")
     ] = None,
     instance_id: Annotated[
         str | None,
-        typer.Option(
-            "--instance-id", "-instance-id", "-i", help="Cluster instance id. Default: read from the metadata store."
-        ),
+        java_option("--instance-id", "-i", help="Cluster instance id. Default: read from the metadata store."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -12,7 +12,7 @@ from ...bookie.file_names import LOG_SUFFIX, log_name, parse_log_name
 from ...bookie.storage.entry_log import format as log_format
 from ...bookie.storage.entry_log.reader import LogScan
 from ...runtime import Runtime
-from ..options import JsonOption
+from ..options import JsonOption, java_option
 from ..output import EXIT_USAGE, execute, fail, print_json
 from ..settings import ConfOption
 from .bookie_files import as_file, directories, find_file
@@ -31,15 +31,10 @@ def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
     return path, log_id
 
 
-LedgerIdOption = Annotated[
-    int | None, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Only entries of this ledger.")
-]
-EntryIdOption = Annotated[
-    int | None, typer.Option("--entryid", "-entryid", "-e", min=0, help="Only this entry; requires -l.")
-]
+LedgerIdOption = Annotated[int | None, java_option("--ledgerid", "-l", min=0, help="Only entries of this ledger.")]
+EntryIdOption = Annotated[int | None, java_option("--entryid", "-e", min=0, help="Only this entry; requires -l.")]
 EndOption = Annotated[
-    int | None,
-    typer.Option("--endpos", "-endpos", "-ep", min=0, help="Only records that start at or before this byte offset."),
+    int | None, java_option("--endpos", "-ep", min=0, help="Only records that start at or before this byte offset.")
 ]
 
 
@@ -49,7 +44,7 @@ def readlog(
     message: MessageOption = False,
     ledger_id: LedgerIdOption = None,
     entry_id: EntryIdOption = None,
-    start: Annotated[int, typer.Option("--startpos", "-startpos", "-sp", min=0, help="Start at this byte offset.")] = 0,
+    start: Annotated[int, java_option("--startpos", "-sp", min=0, help="Start at this byte offset.")] = 0,
     end: EndOption = None,
     as_json: JsonLinesOption = False,
 ) -> None:

@@ -17,6 +17,7 @@ from ...bookie.storage.index_files import format as file_format
 from ...bookie.storage.index_files.catalog import find_catalog
 from ...errors import CorruptStorageError
 from ...runtime import Runtime
+from ..options import java_option
 from ..output import EXIT_USAGE, execute, fail
 from ..settings import ConfOption
 from .bookie_files import current_of, directories
@@ -30,17 +31,14 @@ def ledger(
     ledger_id: Annotated[int, typer.Argument(min=0, help="Ledger id.")],
     conf: ConfOption = None,
     meta: Annotated[
-        bool, typer.Option("--meta", "-meta", "-m", help="Also show the master key, fenced flag and explicit LAC.")
+        bool, java_option("--meta", "-m", help="Also show the master key, fenced flag and explicit LAC.")
     ] = False,
     show_keys: KeysOption = False,
     number: Annotated[
         int | None,
         typer.Option("--ledgerdir", "-l", min=0, help="Search only the Nth configured directory, counting from 0."),
     ] = None,
-    directory: Annotated[
-        Path | None,
-        typer.Option("--dir", "-dir", help="Search this index directory."),
-    ] = None,
+    directory: Annotated[Path | None, java_option("--dir", help="Search this index directory.")] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
     """List a ledger's entries in a bookie's index, with their locations.

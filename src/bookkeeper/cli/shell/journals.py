@@ -19,6 +19,7 @@ from ...bookie.journal.last_mark import MarkFiles
 from ...bookie.journal.scan import JournalScan, read_header
 from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
+from ..options import java_option
 from ..output import EXIT_USAGE, execute, fail, print_error
 from ..settings import ConfOption
 from .bookie_files import as_file, directories, find_file
@@ -41,7 +42,7 @@ def readjournal(
     journal: Annotated[str, typer.Argument(help="Journal id (decimal), or the path of a .txn file.")],
     conf: ConfOption = None,
     directory: Annotated[
-        Path | None, typer.Option("--dir", "-dir", help="The journal directory, if the bookie has several.")
+        Path | None, java_option("--dir", help="The journal directory, if the bookie has several.")
     ] = None,
     message: MessageOption = False,
     show_keys: KeysOption = False,

@@ -22,7 +22,7 @@ from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime.disk.files import RealFiles
 from ...types import BookieId
 from ..ledger import describe
-from ..options import JsonOption, grouped
+from ..options import JsonOption, grouped, java_option
 from ..output import (
     EXIT_ERROR,
     EXIT_USAGE,
@@ -38,16 +38,15 @@ from ..session import Access, Session, administer, announce, run_on_cluster
 from ..settings import ClusterOptions
 from .records import JsonLinesOption, json_line
 
-LedgerOption = Annotated[int, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Ledger id.")]
+LedgerOption = Annotated[int, java_option("--ledgerid", "-l", min=0, help="Ledger id.")]
 
 
 @grouped
 def listledgers(
     cluster: ClusterOptions,
-    meta: Annotated[bool, typer.Option("--meta", "-meta", "-m", help="Also print their metadata.")] = False,
+    meta: Annotated[bool, java_option("--meta", "-m", help="Also print their metadata.")] = False,
     bookie: Annotated[
-        str | None,
-        typer.Option("--bookieid", "-bookieid", help="Only ledgers that have, or may get, entries on this bookie."),
+        str | None, java_option("--bookieid", help="Only ledgers that have, or may get, entries on this bookie.")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -78,14 +77,12 @@ def listledgers(
 def ledgermetadata(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
-    dump: Annotated[
-        Path | None, typer.Option("--dumptofile", "-dumptofile", help="Save the serialized metadata to this file.")
-    ] = None,
+    dump: Annotated[Path | None, java_option("--dumptofile", help="Save the serialized metadata to this file.")] = None,
     restore: Annotated[
-        Path | None, typer.Option("--restorefromfile", "-restorefromfile", help="Restore the metadata from this file.")
+        Path | None, java_option("--restorefromfile", help="Restore the metadata from this file.")
     ] = None,
     update: Annotated[
-        bool, typer.Option("--update", "-update", help="With --restorefromfile, overwrite existing metadata.")
+        bool, java_option("--update", help="With --restorefromfile, overwrite existing metadata.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -140,23 +137,15 @@ def _write(file: Path, data: bytes) -> None:
 def readledger(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
-    first: Annotated[int, typer.Option("--firstentryid", "-firstentryid", "-fe", min=0, help="First entry id.")] = 0,
+    first: Annotated[int, java_option("--firstentryid", "-fe", min=0, help="First entry id.")] = 0,
     last: Annotated[
-        int,
-        typer.Option(
-            "--lastentryid", "-lastentryid", "-le", min=-1, help="Last entry id; -1 is the last confirmed entry."
-        ),
+        int, java_option("--lastentryid", "-le", min=-1, help="Last entry id; -1 is the last confirmed entry.")
     ] = -1,
-    message: Annotated[bool, typer.Option("--msg", "-msg", "-m", help="Also print the payloads.")] = False,
+    message: Annotated[bool, java_option("--msg", "-m", help="Also print the payloads.")] = False,
     recover: Annotated[
-        bool,
-        typer.Option(
-            "--force-recovery", "-force-recovery", "-r", help="Recover the ledger first: fence its writer and close it."
-        ),
+        bool, java_option("--force-recovery", "-r", help="Recover the ledger first: fence its writer and close it.")
     ] = False,
-    bookie: Annotated[
-        str | None, typer.Option("--bookie", "-bookie", "-b", help="Read only the replicas on this bookie.")
-    ] = None,
+    bookie: Annotated[str | None, java_option("--bookie", "-b", help="Read only the replicas on this bookie.")] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
     """Print a ledger's entries without needing its password. Fences the writer only with --force-recovery."""
@@ -219,7 +208,7 @@ def _print_entry(about: dict[str, Any], data: bytes, message: bool, as_json: boo
 def deleteledger(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, java_option("--force", "-f", help="Do not ask for confirmation.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a ledger. Garbage collection reclaims its disk space later."""

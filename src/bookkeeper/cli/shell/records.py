@@ -12,11 +12,13 @@ from typing import Annotated, Any
 
 import typer
 
+from ..options import java_option
+
 _ENTRY_HEAD = struct.Struct(">qqqq")
 """The header of an entry: ledger id, entry id, last add confirmed and ledger length."""
 
 MessageOption = Annotated[
-    bool, typer.Option("--msg", "-msg", "-m", help="Also print each entry's digest and payload, in hexadecimal.")
+    bool, java_option("--msg", "-m", help="Also print each entry's digest and payload, in hexadecimal.")
 ]
 KeysOption = Annotated[
     bool,

@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
-import typer
-
 from ...bookie.node.identity import identify
 from ...types import BookieId
-from ..options import JsonOption, duration_option, grouped
+from ..options import JsonOption, duration_option, grouped, java_option
 from ..output import console, print_json
 from ..session import Access, Session, administer, run_on_cluster
 from ..settings import ClusterOptions
@@ -20,16 +18,16 @@ from .bookie_files import required
 class QuorumOptions:
     """The ensemble size and quorums of the ledger that `shell simpletest` writes."""
 
-    ensemble_size: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
-    write_quorum: Annotated[int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Write quorum.")] = 2
-    ack_quorum: Annotated[int, typer.Option("--ackQuorum", "-ackQuorum", "-a", min=1, help="Ack quorum.")] = 2
+    ensemble_size: Annotated[int, java_option("--ensemble", "-e", min=1, help="Ensemble size.")] = 3
+    write_quorum: Annotated[int, java_option("--writeQuorum", "-w", min=1, help="Write quorum.")] = 2
+    ack_quorum: Annotated[int, java_option("--ackQuorum", "-a", min=1, help="Ack quorum.")] = 2
 
 
 @grouped
 def simpletest(
     cluster: ClusterOptions,
     shape: QuorumOptions,
-    count: Annotated[int, typer.Option("--numEntries", "-numEntries", "-n", min=1, help="Number of entries.")] = 1000,
+    count: Annotated[int, java_option("--numEntries", "-n", min=1, help="Number of entries.")] = 1000,
     as_json: JsonOption = False,
 ) -> None:
     """Test the cluster: write a ledger, verify it and delete it."""
@@ -44,7 +42,7 @@ def simpletest(
 @grouped
 def bookiesanity(
     cluster: ClusterOptions,
-    count: Annotated[int, typer.Option("--entries", "-entries", "-e", min=1, help="Number of entries.")] = 10,
+    count: Annotated[int, java_option("--entries", "-e", min=1, help="Number of entries.")] = 10,
     timeout: Annotated[
         int,
         duration_option(

@@ -15,7 +15,7 @@ from ....bookie.storage.verification import Verifier
 from ....config import ServerConfiguration
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, java_option
 from ...output import EXIT_ERROR, counted, entries_text, execute, print_error, print_json, print_notice
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings
@@ -92,7 +92,7 @@ def _check_all(
 
 def check_db_ledgers_index(
     conf: ConfOption = None,
-    verbose: Annotated[bool, typer.Option("--verbose", "-verbose", "-v", help="Print each ledger's id.")] = False,
+    verbose: Annotated[bool, java_option("--verbose", "-v", help="Print each ledger's id.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Verify the ledgers index of a stopped bookie. Exits with 1 if a record is unreadable."""

@@ -9,8 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, TypeVar
 
-import typer
-
 from ....bookie.offline.conversion import check_java_files, convert
 from ....bookie.offline.regeneration import count_records, regenerate
 from ....bookie.storage.engines import DB, SORTED, java_class
@@ -18,7 +16,7 @@ from ....bookie.storage.index_files.repair import Progress
 from ....errors import BookieError, NoSuchLedger
 from ....protocol.digest import master_key
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, java_option
 from ...output import EXIT_USAGE, counted, entries_text, fail, print_json, print_notice
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings, settings_for_removal
@@ -96,15 +94,13 @@ async def _with_progress(runtime: Runtime, work: Callable[[Progress], T]) -> T:
         await workers.close()
 
 
-LedgerIdsOption = Annotated[
-    list[str], typer.Option("--ledgerIds", "-ledgerIds", "-l", help="Ledger ids, separated by commas.")
-]
+LedgerIdsOption = Annotated[list[str], java_option("--ledgerIds", "-l", help="Ledger ids, separated by commas.")]
 PasswordOption = Annotated[
-    str | None, typer.Option("--password", "-password", "-p", help="Ledger password. Default: from the metadata.")
+    str | None, java_option("--password", "-p", help="Ledger password. Default: from the metadata.")
 ]
-Base64Option = Annotated[str | None, typer.Option("--b64password", "-b64password", "-b", help="The same, in base64.")]
+Base64Option = Annotated[str | None, java_option("--b64password", "-b", help="The same, in base64.")]
 DryRunOption = Annotated[
-    bool, typer.Option("--dryRun", "-dryRun", "--dry-run", "-d", help="Only count the ledgers' records in the logs.")
+    bool, java_option("--dryRun", "--dry-run", "-d", help="Only count the ledgers' records in the logs.")
 ]
 
 

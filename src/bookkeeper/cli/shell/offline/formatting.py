@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from ....bookie.offline import contents
 from ....errors import BookieError, CookieNotFound, MetadataError
 from ....metadata.api import ANY
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, java_option
 from ...output import execute, fail, print_json, sure
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings, settings_for_removal
@@ -45,10 +43,7 @@ def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
 
 
 DeleteCookieOption = Annotated[
-    bool,
-    typer.Option(
-        "--deleteCookie", "-deleteCookie", "-d", help="Also delete the bookie's cookie from the metadata store."
-    ),
+    bool, java_option("--deleteCookie", "-d", help="Also delete the bookie's cookie from the metadata store.")
 ]
 
 

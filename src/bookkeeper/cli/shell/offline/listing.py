@@ -7,8 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
 from ....bookie.file_names import INDEX_SUFFIX, JOURNAL_SUFFIX, LEDGERS, LOCATIONS, LOG_SUFFIX, current, log_name
 from ....bookie.offline.contents import files_below
 from ....bookie.storage.compaction import measure
@@ -16,7 +14,7 @@ from ....bookie.storage.index_files.catalog import CATALOG
 from ....errors import ConfigurationError, NoSuchLedger
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
-from ...options import JsonOption, duration_option
+from ...options import JsonOption, duration_option, java_option
 from ...output import EXIT_USAGE, execute, fail, print_json
 from ...session import driver_of
 from ...settings import ConfOption
@@ -26,10 +24,10 @@ from .bookie import check_cluster
 
 def listfilesondisc(
     conf: ConfOption = None,
-    journal: Annotated[bool, typer.Option("--journal", "-journal", "-txn", help="List journal files.")] = False,
-    entry_log: Annotated[bool, typer.Option("--entrylog", "-entrylog", "-log", help="List entry logs.")] = False,
+    journal: Annotated[bool, java_option("--journal", "-txn", help="List journal files.")] = False,
+    entry_log: Annotated[bool, java_option("--entrylog", "-log", help="List entry logs.")] = False,
     index: Annotated[
-        bool, typer.Option("--index", "-index", "-idx", help="List index files, including those of RocksDB.")
+        bool, java_option("--index", "-idx", help="List index files, including those of RocksDB.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -78,7 +76,7 @@ def _in_database(path: Path) -> bool:
 
 
 def activeledgers(
-    log_id: Annotated[int, typer.Option("--logId", "-logId", "--logid", "-l", min=0, help="Entry log id (decimal).")],
+    log_id: Annotated[int, java_option("--logId", "--logid", "-l", min=0, help="Entry log id (decimal).")],
     conf: ConfOption = None,
     timeout: Annotated[
         int,

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, TypeVar
 
-import typer
-
 from ....bookie.file_names import LEDGERS
 from ....bookie.node.directories import Directories
 from ....bookie.node.mounts import check_mounts
@@ -19,7 +17,7 @@ from ....bookie.storage.index.rebuild import rebuild_locations
 from ....config import ServerConfiguration
 from ....protocol.digest import master_key
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, java_option
 from ...output import confirm_on_terminal, counted, entries_text, fail, print_json
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings
@@ -27,7 +25,7 @@ from .bookie import announce_files, execute_exclusively, open_bookie, progress_l
 
 T = TypeVar("T")
 
-ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")]
+ForceOption = Annotated[bool, java_option("--force", "-f", help="Do not ask for confirmation.")]
 
 
 def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOption = False) -> None:
@@ -80,7 +78,7 @@ async def _on_a_worker(runtime: Runtime, work: Callable[[Runtime, Callable[[str]
 def rebuild_db_ledgers_index(
     conf: ConfOption = None,
     force: ForceOption = False,
-    verbose: Annotated[bool, typer.Option("--verbose", "-verbose", "-v", help="Print each ledger's id.")] = False,
+    verbose: Annotated[bool, java_option("--verbose", "-v", help="Print each ledger's id.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Rebuild a stopped bookie's ledgers index from its entry logs, its journals and the metadata store.

@@ -14,7 +14,7 @@ from ....errors import InvalidCookieError
 from ....metadata.api import ANY
 from ....metadata.formats.cookie import Cookie, parse_cookie
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, java_option
 from ...output import EXIT_USAGE, execute, fail, print_json, sure
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings, settings_for_removal
@@ -26,25 +26,20 @@ IP = "ip"
 
 BookieIdOption = Annotated[
     str | None,
-    typer.Option(
-        "--bookieId",
-        "-bookieId",
-        "-b",
-        help="Change the id to the `hostname` or `ip` form; must match useHostNameAsBookieID.",
+    java_option(
+        "--bookieId", "-b", help="Change the id to the `hostname` or `ip` form; must match useHostNameAsBookieID."
     ),
 ]
 ExpandOption = Annotated[
     bool,
-    typer.Option(
+    java_option(
         "--expandstorage",
-        "-expandstorage",
         "-e",
         help="Accept newly configured empty directories. DbLedgerStorage needs `disks add` instead.",
     ),
 ]
 DeleteOption = Annotated[
-    bool,
-    typer.Option("--delete", "-delete", "-d", help="Delete the cookies from the directories and the metadata store."),
+    bool, java_option("--delete", "-d", help="Delete the cookies from the directories and the metadata store.")
 ]
 
 
@@ -53,7 +48,7 @@ def updatecookie(
     conf: ConfOption = None,
     bookie_id: BookieIdOption = None,
     expand: ExpandOption = False,
-    list_: Annotated[bool, typer.Option("--list", "-list", "-l", help="List the cookies.")] = False,
+    list_: Annotated[bool, java_option("--list", "-l", help="List the cookies.")] = False,
     delete: DeleteOption = False,
     as_json: JsonOption = False,
 ) -> None:
