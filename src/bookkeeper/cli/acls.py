@@ -22,7 +22,7 @@ from ..streams.internal import (
     check_effective,
 )
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table
+from .output import EXIT_USAGE, counted, fail, failing_on, print_json, print_notice, print_table
 from .stream.common import ForceOption, NamespaceOptions, confirm
 
 app = typer.Typer(no_args_is_help=True, help="Add, list and remove the ACLs that brokers enforce on Kafka clients.")
@@ -102,7 +102,7 @@ def add(given: AclOptions, at: NamespaceOptions) -> None:
     resources, host = given.resources(PatternType.LITERAL), WILDCARD if given.host is None else given.host
     if not (given.principal and given.operation and resources):
         fail("pass --principal, --operation, and --topic, --group or --cluster", EXIT_USAGE)
-    try:
+    with failing_on(InvalidAclError):
         acls = [
             Acl.from_codes(given.principal, operation, *resource, given.permission, host)
             for operation in given.operations()
@@ -110,8 +110,6 @@ def add(given: AclOptions, at: NamespaceOptions) -> None:
         ]
         for acl in acls:
             check_effective(acl)
-    except InvalidAclError as error:
-        fail(str(error), EXIT_USAGE)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await namespace.acls.add(acls)

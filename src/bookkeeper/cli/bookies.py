@@ -17,6 +17,7 @@ from .output import (
     EXIT_USAGE,
     execute,
     fail,
+    failing_on,
     human_bytes,
     print_json,
     print_line,
@@ -90,10 +91,8 @@ def assign(
     address, groups = cluster.target(), [] if remove else group or None
 
     async def work(admin: Admin) -> Assignment:
-        try:
+        with failing_on(InvalidArgumentError):
             return await admin.bookies.assign(bookie, groups=groups, rack=rack, new=new)
-        except InvalidArgumentError as error:
-            fail(str(error), EXIT_USAGE)
 
     now = administer(cluster, work)
     where = f", in rack {now.rack}" if now.rack else ""

@@ -17,7 +17,7 @@ from ..properties import Properties, read_text
 from ..runtime import Runtime
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .options import grouped
-from .output import EXIT_USAGE, fail, print_line
+from .output import failing_on, print_line
 from .session import stoppable
 from .stream.common import NamespaceOptions
 
@@ -51,10 +51,8 @@ def broker(
     SIGTERM, SIGHUP and Ctrl-C hand its partitions over and stop it. A second signal stops it at once.
     """
     log_to_stderr(log_level, log_format)
-    try:
+    with failing_on(ConfigurationError):
         config = _settings(properties, override or [], port)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
 
     async def serve(namespace: Namespace, runtime: Runtime) -> None:
         from ..broker import Broker

@@ -15,7 +15,7 @@ import typer
 from ..errors import ConfigurationError
 from ..types import BookieId, parse_bookie_id
 from ..units import parse_duration, parse_rate, parse_size
-from .output import EXIT_USAGE, fail
+from .output import EXIT_USAGE, fail, failing_on
 
 PasswordOption = Annotated[
     str,
@@ -118,10 +118,8 @@ def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
 
 def bookie_ids(texts: Iterable[str]) -> list[BookieId]:
     """Parse bookie ids. Ends the command if one is invalid."""
-    try:
+    with failing_on(ConfigurationError):
         return [parse_bookie_id(text.strip()) for text in texts]
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def grouped(command: Callable[..., None]) -> Callable[..., None]:

@@ -60,6 +60,15 @@ def fail(message: str, code: int = EXIT_ERROR) -> NoReturn:
     raise typer.Exit(code)
 
 
+@contextlib.contextmanager
+def failing_on(kind: type[Exception], code: int = EXIT_USAGE) -> Iterator[None]:
+    """End the command with the message of an error of this kind, by default as invalid usage."""
+    try:
+        yield
+    except kind as error:
+        fail(str(error), code)
+
+
 def print_error(message: str) -> None:
     """Print an error to stderr without ending the command."""
     notes.print(Text.assemble(("error:", "bold red"), " ", printable(message)), soft_wrap=True)

@@ -8,7 +8,7 @@ import faulthandler
 import logging
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Annotated, Any, NoReturn
@@ -29,7 +29,7 @@ from ..version import missing_for_bookies
 from . import directory_lock
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
 from .options import grouped, java_option
-from .output import execute, fail, print_line, print_notice, text_of
+from .output import execute, fail, failing_on, print_line, print_notice, text_of
 from .settings import ConfOption, Sources
 
 log = logging.getLogger(__name__)
@@ -174,12 +174,8 @@ def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
     return config
 
 
-@contextlib.contextmanager
-def _invalid_settings() -> Iterator[None]:
-    try:
-        yield
-    except ConfigurationError as error:
-        fail(str(error), ExitCode.INVALID_CONF)
+def _invalid_settings() -> contextlib.AbstractContextManager[None]:
+    return failing_on(ConfigurationError, ExitCode.INVALID_CONF)
 
 
 async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:

@@ -22,7 +22,7 @@ from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..security import jaas
 from ..settings.sources import SettingsSources
-from .output import EXIT_USAGE, fail, print_notice
+from .output import EXIT_USAGE, fail, failing_on, print_notice
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
 ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", metavar="FILE", help=CONF_HELP)]
@@ -43,17 +43,13 @@ class Sources(SettingsSources):
 
     def __init__(self, conf: Path | None, exit_code: int = EXIT_USAGE) -> None:
         self._exit_code = exit_code
-        try:
+        with failing_on(ConfigurationError, exit_code):
             super().__init__(conf)
-        except ConfigurationError as error:
-            fail(str(error), exit_code)
 
     def load(self, **overrides: Any) -> ServerConfiguration:
         """Return the bookie settings with the non-None `overrides` applied. Ends the command if they are invalid."""
-        try:
+        with failing_on(ConfigurationError, self._exit_code):
             return self.resolve(**overrides)
-        except ConfigurationError as error:
-            fail(str(error), self._exit_code)
 
 
 @dataclass(frozen=True)
@@ -81,10 +77,8 @@ class ClusterOptions:
 
     def client_settings(self, **overrides: Any) -> ClientConfiguration:
         """Return the client settings with `overrides` applied. Unsupported security settings are refused."""
-        try:
+        with failing_on(ConfigurationError):
             return self.settings(**overrides).client_settings()
-        except ConfigurationError as error:
-            fail(str(error), EXIT_USAGE)
 
     def client_values(self) -> dict[str, str]:
         """Return the user's client settings as text for other processes: with secrets, without the metadata URI."""

@@ -25,7 +25,7 @@ from ..streams.internal import (
     parse_reset_target,
 )
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table
+from .output import EXIT_USAGE, counted, fail, failing_on, one_line, print_json, print_line, print_notice, print_table
 from .stream.common import ForceOption, NamespaceOptions, confirm, print_rows
 
 topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter and delete Kafka topics.")
@@ -53,11 +53,9 @@ def _parsed(name: str, given: list[str] | None, reset: list[str] | None = None) 
         if not equals:
             fail(f"--config expects KEY=VALUE, not {text!r}", EXIT_USAGE)
         configs[key.strip()] = value
-    try:
+    with failing_on(TopicError):
         check_topic_name(name)
         return checked_configs(configs)
-    except TopicError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def _own_configs(topic: Topic) -> dict[str, str]:
@@ -271,10 +269,8 @@ def reset_group(
     as_json: JsonOption = False,
 ) -> None:
     """Set the offsets at which a group resumes. Its consumers must be stopped."""
-    try:
+    with failing_on(IncorrectParameterError):
         start, target = parse_reset_target(to, time.time_ns() // 1_000_000), at.target()
-    except IncorrectParameterError as error:
-        fail(str(error), EXIT_USAGE)
     confirm(f"Reset group {one_line(name)} in {target} to {to}?", force or dry_run)
     offsets = at.run(lambda ns, _: ns.groups.reset(name, start, topic=topic, partitions=partition, dry_run=dry_run))
     print_rows(("topic", "partition", "offset"), [(*key, offset) for key, offset in offsets.items()], as_json)

@@ -11,7 +11,7 @@ from .. import InvalidCredentialError, Namespace
 from ..runtime import Runtime
 from ..streams.internal import MAX_ITERATIONS, MIN_ITERATIONS, check_name
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, fail, print_notice
+from .output import EXIT_USAGE, fail, failing_on, print_notice
 from .stream.common import ForceOption, NamespaceOptions, confirm, print_rows
 
 app = typer.Typer(no_args_is_help=True, help="Set, list and delete the passwords with which Kafka clients log in.")
@@ -42,10 +42,8 @@ def set_password(
 
     Only salted hashes are stored. Creates the namespace if necessary.
     """
-    try:
+    with failing_on(InvalidCredentialError):
         check_name(name)
-    except InvalidCredentialError as error:
-        fail(str(error), EXIT_USAGE)
     target, password = at.target(), _read_password()
 
     async def work(namespace: Namespace, _: Runtime) -> None:

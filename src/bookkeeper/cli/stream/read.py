@@ -20,7 +20,7 @@ from ...errors import IncorrectParameterError
 from ...runtime import Runtime
 from ...streams.internal import FORMS, Last, StartAt, json_line, keyed_line, parse_start, resolved, value_line
 from ..options import grouped
-from ..output import EXIT_USAGE, activity, counted, fail, print_notice
+from ..output import EXIT_USAGE, activity, counted, fail, failing_on, print_notice
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName
 
@@ -72,10 +72,8 @@ def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
 
 def _start(text: str) -> StartAt | Last | None:
     """Parse the start position given with `--from`, or return None if the option is empty."""
-    try:
+    with failing_on(IncorrectParameterError):
         return parse_start(text, time.time_ns() // 1_000_000) if text else None
-    except IncorrectParameterError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def _format(raw: bool, as_json: bool, keys: bool, tombstones: bool) -> Callable[[Record], bytes]:

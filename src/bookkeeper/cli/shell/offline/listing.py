@@ -15,7 +15,7 @@ from ....errors import ConfigurationError, NoSuchLedger
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
 from ...options import JsonOption, duration_option, java_option
-from ...output import EXIT_USAGE, execute, fail, print_json
+from ...output import execute, failing_on, print_json
 from ...session import driver_of
 from ...settings import ConfOption
 from ..bookie_files import bookie_settings, directories, find_file
@@ -89,10 +89,8 @@ def activeledgers(
     """List the ledgers in an entry log that still exist, with the bytes that each occupies."""
     config = bookie_settings(conf)
     path = find_file(log_name(log_id), directories(conf).ledger, "choose one directory with BK_ledgerDirectories")
-    try:
+    with failing_on(ConfigurationError):
         uri = configured_service_uri(config)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
 
     async def work(runtime: Runtime) -> dict[int, int]:
         sizes = measure(runtime.files, str(path), log_id, runtime.give_way)
