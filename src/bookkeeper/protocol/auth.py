@@ -23,9 +23,6 @@ empty payload. A client that sees it is authenticated, whatever its own plug-in.
 
 SASL_PLUGIN = "sasl"
 
-ANONYMOUS = "ANONYMOUS"
-"""The principal of a connection to a bookie without authentication."""
-
 
 def encode_auth_message(plugin: str, payload: bytes) -> bytes:
     return bytes(AuthMessage(authPluginName=plugin, payload=payload).SerializeToString())

@@ -48,11 +48,6 @@ def header(entry: bytes) -> tuple[int, int, int, int]:
     return ledger_id, entry_id, lac, length
 
 
-def ledger_id_of(entry: bytes) -> int:
-    (value,) = _INT64.unpack_from(entry, 0)
-    return int(value)
-
-
 def entry_id_of(entry: bytes) -> int:
     (value,) = _INT64.unpack_from(entry, 8)
     return int(value)

@@ -16,7 +16,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from ..errors import ConfigurationError
 from ..version import missing_for_bookies
@@ -31,8 +31,6 @@ from .disk.files import RealFiles
 from .disk.kernel_sync import KernelSync
 from .network import RealNetwork
 from .threads import Threads
-
-T = TypeVar("T")
 
 _OF_THREAD: int | None = getattr(resource, "RUSAGE_THREAD", None)  # Linux has it
 

@@ -237,7 +237,6 @@ def test_bytes_that_are_no_run_are_damaged(digest: Digest, body: bytes) -> None:
 
 def test_accessors_read_the_header() -> None:
     assert packaged.ids(ENTRY) == (0x1234, 5)
-    assert packaged.ledger_id_of(ENTRY) == 0x1234
     assert packaged.entry_id_of(ENTRY) == 5
     assert packaged.lac_of(ENTRY) == 4
     assert packaged.length_of(ENTRY) == 48
