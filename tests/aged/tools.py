@@ -158,7 +158,7 @@ NOT_RUN = {
     "it needs a JVM, and its input is every ledger that it is given": "spark rereplicate, spark rebuild, spark scrub, "
     "spark mend, spark export, spark usage",
     "it needs a JVM; its planning and its commits are the rows of `StreamPlanner` and `publish_segments`": (
-        "spark export-stream, spark ingest"
+        "spark export-stream, spark ingest, spark to-table"
     ),
 }
 """The commands that this table cannot run, by the reason."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -25,5 +26,6 @@ def test_the_pipeline_loses_and_doubles_nothing_when_all_that_can_die_is_killed(
     said = " ".join(done.stdout.split())
     for killed in ("a Python worker", "bookie 127", "the driver and its JVM"):
         assert killed in said
+    assert re.search(r"Delta table\W+\d+ rows, 0 duplicated, 0 missing", said)
     assert said.endswith("duplicates = 0, lost = 0")
     assert chart.stat().st_size > 10_000

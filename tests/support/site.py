@@ -155,6 +155,7 @@ API = {
             "bookkeeper.spark.export_stream",
             "bookkeeper.spark.ingest",
             "bookkeeper.spark.start_ingest",
+            "bookkeeper.spark.to_table",
             "bookkeeper.spark.mend",
             "bookkeeper.spark.offload",
             "bookkeeper.spark.rebuild",

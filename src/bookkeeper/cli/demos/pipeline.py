@@ -1,9 +1,9 @@
 """The `spark demo-pipeline` command, which shows exactly-once processing across crashes.
 
 1. Start four bookies on the embedded metadata store, and split the input into files.
-2. Run `pipeline_job.py` in a separate driver process: ingest, windowed aggregation, Parquet.
+2. Run `pipeline_job.py` in a separate driver process: ingest, windowed aggregation, Parquet and a Delta table.
 3. Kill a Python worker, a bookie, and the driver with its JVM. Restart the bookie and the driver.
-4. Compare both streams and the Parquet files with results computed without Spark, and save a chart.
+4. Compare both streams, the files and the table with results computed without Spark, and save a chart.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from ... import Namespace
 from ...errors import StreamNotFoundError
 from ...processes.cluster import LocalCluster
 from ...runtime import Runtime
+from ...version import install_hint
 from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
-from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, archived, window_count
+from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, archived, has_delta, in_table, window_count
 
 POLL_SECONDS = 0.25
 STALL_SECONDS = 300.0
@@ -145,8 +146,9 @@ class _Demo:
         counted = self.run.progress[-1][2] if self.run.progress else 0
         if counted < len(made.windows):
             return False
-        rows = await asyncio.to_thread(archived, self.directory)
-        return rows.total() >= len(made.windows)
+        readers = (archived, in_table) if has_delta() else (archived,)
+        outputs = [await asyncio.to_thread(read, self.directory) for read in readers]
+        return all(rows.total() >= len(made.windows) for rows in outputs)
 
     def record_event(self, what: str) -> None:
         at = self.runtime.now() - self.run.began
@@ -213,17 +215,21 @@ class _Demo:
     # --- verification ---
 
     async def compare(self, made: PipelineInput) -> list[tuple[str, str]]:
-        """Compare the demo's two streams and Parquet files with the expected rows, and return the result table."""
+        """Compare the demo's streams, files and table with the expected rows, and return the results."""
         records = Counter[Hashable]((row["number"], row["text"]) for row in await _contents(self.namespace, LINES))
         counted = Counter[Hashable](window_count(row) for row in await _contents(self.namespace, COUNTS))
         kept = Counter[Hashable](archived(self.directory))
         windows = Counter[Hashable](made.windows)
         size = human_bytes(sum(len(text.encode()) * times for (_, text), times in made.records.items()))
+        table = f"skipped: {install_hint('delta')}"
+        if has_delta():
+            table = self.run.compare("rows", Counter[Hashable](in_table(self.directory)), windows)
         took = self.run.progress[-1][0]
         return [
             (f"stream {LINES}", self.run.compare(f"records ({size})", records, Counter[Hashable](made.records))),
             (f"stream {COUNTS}", self.run.compare("window counts", counted, windows)),
             ("Parquet", self.run.compare("rows", kept, windows)),
+            ("Delta table", table),
             *((f"after {at:.0f} s", what) for at, what in self.run.events),
             ("took", f"{took:.0f} s, {self.starts} starts of the driver"),
         ]

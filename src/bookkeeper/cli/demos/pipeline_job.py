@@ -2,7 +2,9 @@
 
 Numbered lines in JSON files pass exactly once through two typed streams:
 
-    files --ingest--> stream `lines` --windowed aggregation--> stream `counts` --file sink--> Parquet
+    files --ingest--> stream `lines` --windowed aggregation--> stream `counts` --to_table--> Delta table
+
+Spark's file sink also copies `counts` to Parquet. Without the extra `delta`, the pipeline ends there.
 
 A line's number is its event time in milliseconds, so the expected windows are known and reveal any duplicate, late or
 lost record. Files are ingested in order, and the watermark delay exceeds the span of a batch, so no line is late. A
@@ -11,8 +13,10 @@ final record advances the watermark past the last window. A restarted driver res
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import re
+import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -128,6 +132,9 @@ def drive(uri: str, directory: Path) -> None:
         counting.processAllAvailable()  # each starts processes of its own, one after the other; raises if it has failed
         keeping = _archive(spark, uri, directory)
         keeping.processAllAvailable()
+        table = threading.Thread(target=_keep_table, args=(spark, uri, directory), daemon=True)
+        if has_delta():
+            table.start()
         for name in ("input", "end"):
             bookkeeper.spark.ingest(
                 spark,
@@ -143,7 +150,17 @@ def drive(uri: str, directory: Path) -> None:
                 commitTimeout="60",
             )
         while not any(query.awaitTermination(POLL_SECONDS) for query in (counting, keeping)):
-            pass  # the first that fails ends this process
+            if has_delta() and not table.is_alive():
+                return  # the first query or job that fails ends this process
+
+
+def has_delta() -> bool:
+    """Return whether the extra `delta` is installed."""
+    return importlib.util.find_spec("deltalake") is not None
+
+
+def _keep_table(spark: SparkSession, uri: str, directory: Path) -> None:
+    bookkeeper.spark.to_table(spark, uri, COUNTS, str(directory / "table"), follow=True, interval=POLL_SECONDS)
 
 
 def _followed(spark: SparkSession, uri: str, stream: str, columns: str, **options: Any) -> DataFrame:
@@ -211,6 +228,15 @@ def archived(directory: Path) -> Counter[WindowCount]:
         table = pq.read_table(name, partitioning=None)
         rows.update(map(window_count, table.to_pylist()))
     return rows
+
+
+def in_table(directory: Path) -> Counter[WindowCount]:
+    """Read the Delta table, which may not exist yet."""
+    from deltalake import DeltaTable
+
+    if not DeltaTable.is_deltatable(str(directory / "table")):
+        return Counter()
+    return Counter(map(window_count, DeltaTable(directory / "table").to_pyarrow_table().to_pylist()))
 
 
 def window_count(row: dict[str, Any]) -> WindowCount:

@@ -1,0 +1,151 @@
+"""The `spark to-table` command, which writes a topic or stream to a Delta or Iceberg table."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ...spark.launch import require_packages
+from ..options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, grouped, pairs
+from ..output import EXIT_USAGE, cli_errors, counted, fail, print_json, print_notice
+from ..settings import SparkClusterOptions
+from .common import OptionOption, SparkOptions, namespace_uri, with_settings
+
+if TYPE_CHECKING:
+    from ...spark.jobs.tables.plan import TableReport
+
+
+@dataclass(frozen=True)
+class TableOptions:
+    """The options that describe the table and its rows."""
+
+    format: Annotated[str, typer.Option("--format", "-f", help="delta or iceberg.")] = "delta"
+    mode: Annotated[str, typer.Option("--mode", help="append (every record) or latest (the last row of each key).")] = (
+        "append"
+    )
+    schema: Annotated[
+        str | None, typer.Option("--schema", help="Types for some or all columns: 'price decimal(10,2), at timestamp'.")
+    ] = None
+    debezium: Annotated[bool, typer.Option("--debezium", help="The values are Debezium's change events.")] = False
+    dead_letters: Annotated[
+        str | None, typer.Option("--dead-letters", metavar="TABLE", help="Append bad records here instead of failing.")
+    ] = None
+    catalog: Annotated[
+        str | None, typer.Option("--catalog", help="An Iceberg catalog of PyIceberg's configuration.")
+    ] = None
+    follow: Annotated[bool, typer.Option("--follow", help="Keep running until Ctrl-C or SIGTERM.")] = False
+    interval: Annotated[float, duration_option("--interval", help="With --follow: seconds between two batches.")] = 30.0
+    history: Annotated[
+        float, duration_option("--history", help="Seconds for which earlier versions of the table stay readable.")
+    ] = 900.0
+    retry_timeout: Annotated[
+        float | None,
+        duration_option("--retry-timeout", help="Seconds to retry an outage. Default: 300; with --follow, a day."),
+    ] = None
+
+
+@dataclass(frozen=True)
+class RegistryOptions:
+    """The options that connect to a schema registry."""
+
+    registry: Annotated[str | None, typer.Option("--registry", metavar="URL", help="A schema registry.")] = None
+    registry_login: Annotated[
+        str | None,
+        typer.Option(
+            "--registry-login",
+            metavar="USER:PASSWORD",
+            envvar="SCHEMA_REGISTRY_LOGIN",
+            help="The registry's login. Prefer the variable, which other users cannot see.",
+        ),
+    ] = None
+    registry_option: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--registry-option",
+            metavar="KEY=VALUE",
+            help="A setting of Confluent's client, such as ssl.ca.location=ca.pem. Repeatable.",
+        ),
+    ] = None
+
+    def settings(self) -> dict[str, str] | None:
+        """Return the settings of the registry's client, or None without a registry."""
+        if self.registry is None:
+            if self.registry_option:
+                fail("--registry-option needs --registry", EXIT_USAGE)
+            return None
+        login = {"basic.auth.user.info": self.registry_login} if self.registry_login else {}
+        return {"url": self.registry, **login, **dict(pairs("--registry-option", self.registry_option))}
+
+
+@grouped
+def to_table(
+    source: Annotated[str, typer.Argument(help="The topic or stream to read.")],
+    table: Annotated[str, typer.Argument(help="A directory or s3:// URI; with --catalog, NAMESPACE.TABLE.")],
+    target: TableOptions,
+    schemas: RegistryOptions,
+    spark_options: SparkOptions,
+    store: SparkClusterOptions,
+    namespace: NamespaceOption = DEFAULT_NAMESPACE,
+    option: OptionOption = None,
+) -> None:
+    """Write a topic or stream to a Delta or Iceberg table, exactly once.
+
+    Decodes JSON, typed rows, and Avro, Protobuf or JSON of a schema registry. New columns extend the table.
+    Rerun it to add new records: the table itself stores the position.
+    """
+    with cli_errors():
+        require_packages()
+        from ...spark.jobs.tables import job
+        from ...spark.jobs.tables.plan import TablePlan
+
+        reading = with_settings(store, "--option", option)
+        uri = namespace_uri(store, namespace, reading)
+        plan = TablePlan(uri, source, table, registry=schemas.settings(), options=reading, **asdict(target))
+        with (
+            spark_options.on_spark("to-table", "writing the table") as (spark, _),
+            _stopped_by_signal(source) if target.follow else nullcontext() as stop,
+        ):
+            report = job.to_table(spark, plan, _progress_printer(), stop)
+    if spark_options.as_json:
+        print_json(report.as_dict())
+    else:
+        batches = counted(report.batches, "batch", "batches")
+        typer.echo(f"{_totals(report)}; {batches}, {report.seconds:.1f} s; {table} has {counted(report.files, 'file')}")
+
+
+@contextmanager
+def _stopped_by_signal(source: str) -> Iterator[threading.Event]:
+    stop = threading.Event()
+    handlers = {each: signal.signal(each, lambda *_: stop.set()) for each in (signal.SIGINT, signal.SIGTERM)}
+    print_notice(f"following {source}; press Ctrl-C to stop")
+    try:
+        yield stop
+    finally:
+        for each, handler in handlers.items():
+            signal.signal(each, handler)
+
+
+def _progress_printer() -> Callable[[TableReport], None]:
+    """Return a callback that prints the totals and the schema changes after each batch."""
+    batches = changes = 0
+
+    def show(report: TableReport) -> None:
+        nonlocal batches, changes
+        for change in report.schema_changes[changes:]:
+            print_notice(change)
+        if report.batches > batches:
+            print_notice(_totals(report))
+        batches, changes = report.batches, len(report.schema_changes)
+
+    return show
+
+
+def _totals(report: TableReport) -> str:
+    letters = f", {counted(report.dead_letters, 'dead letter')}" if report.dead_letters else ""
+    return f"{counted(report.records, 'record')} stored{letters}, {report.lag:,} behind"

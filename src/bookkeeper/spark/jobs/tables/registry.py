@@ -1,0 +1,111 @@
+"""Fetches schemas from a Confluent schema registry, and tells its failures apart.
+
+Only the registry's own response that a schema does not exist counts against a record. Any other failure fails the
+batch, so that an outage or a wrong password makes no dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import pyarrow as pa
+
+from .... import SchemaError
+from ....errors import BookKeeperError
+from ...errors import OptionError
+
+Decoder = Callable[[pa.Array], pa.StructArray]
+
+SCHEMA_NOT_FOUND = 40403
+_NUMBERS = ("timeout", "max.retries", "retries.wait.ms", "retries.max.wait.ms", "cache.capacity")
+_DEFAULTS = {"timeout": "30", "max.retries": "0"}
+"""The job retries whole batches, so the client need not."""
+
+
+class RegistryUnavailableError(BookKeeperError):
+    """The schema registry is unreachable or overloaded. A retry may succeed."""
+
+
+class Registry:
+    """A connection to a schema registry, which caches a decoder for each schema."""
+
+    def __init__(self, settings: Mapping[str, str]) -> None:
+        """`settings` are those of Confluent's `SchemaRegistryClient`, as text. Raises `OptionError`."""
+        from confluent_kafka.schema_registry import SchemaRegistryClient
+
+        self._decoders: dict[int, Decoder | ValueError | None] = {}
+        try:
+            given = {**_DEFAULTS, **settings}
+            self._client = SchemaRegistryClient(
+                {key: int(given[key]) if key in _NUMBERS else given[key] for key in given}
+            )
+        except (ValueError, TypeError, OSError) as error:
+            raise OptionError(f"invalid settings for the schema registry: {error}") from None
+
+    def close(self) -> None:
+        self._client.__exit__()
+
+    def decoder(self, schema_id: int) -> Decoder | None:
+        """Return the decoder of a schema, or None for a JSON schema.
+
+        Raises `ValueError` if the schema is unknown or unusable, `RegistryUnavailableError` and `OptionError`.
+        """
+        if schema_id not in self._decoders:
+            try:
+                self._decoders[schema_id] = self._load(schema_id)
+            except (ValueError, LookupError, TypeError, SchemaError) as error:
+                self._decoders[schema_id] = ValueError(f"schema {schema_id}: {error}")
+        if isinstance(found := self._decoders[schema_id], ValueError):
+            raise ValueError(*found.args)
+        return found
+
+    def _load(self, schema_id: int) -> Decoder | None:
+        with _translated():
+            schema = self._client.get_schema(schema_id, fmt="serialized")
+            references = dict(self._references(schema, set()))
+        if schema.schema_type == "JSON":
+            return None
+        assert schema.schema_str is not None
+        if schema.schema_type == "PROTOBUF":
+            from .protobuf_values import ProtobufDecoder
+
+            try:
+                return ProtobufDecoder(schema.schema_str, references)
+            except Exception as error:  # the registry has accepted the schema, so the records are not at fault
+                raise OptionError(
+                    f"cannot load Protobuf schema {schema_id}: {error!r}; the registry must support format=serialized"
+                ) from None
+        from .avro_values import AvroDecoder
+
+        return AvroDecoder(schema.schema_str, list(references.values()))
+
+    def _references(self, schema: Any, seen: set[str]) -> Iterator[tuple[str, str]]:
+        """Yield the name and text of each schema that this one uses, dependencies first."""
+        for reference in schema.references or ():
+            if reference.name not in seen:
+                seen.add(reference.name)
+                used = self._client.get_version(reference.subject, reference.version, True, "serialized").schema
+                yield from self._references(used, seen)
+                yield reference.name, used.schema_str or ""
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    from confluent_kafka.schema_registry.error import SchemaRegistryError
+
+    try:
+        yield
+    except SchemaRegistryError as error:
+        status = error.http_status_code
+        if error.error_code == SCHEMA_NOT_FOUND:
+            raise ValueError("the registry does not have it") from None
+        if status >= 500 or status in (408, 429):
+            raise RegistryUnavailableError(f"the schema registry responded with status {status}") from None
+        remedy = "check basic.auth.user.info" if status in (401, 403) else "check its URL"
+        raise OptionError(f"the schema registry responded with status {status}; {remedy}") from None
+    except Exception as error:  # the client passes on the errors of whichever HTTP library it uses
+        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            raise OptionError(f"the schema registry is not trusted: {error}; check ssl.ca.location") from None
+        raise RegistryUnavailableError(f"the schema registry is unreachable: {error!r}") from None

@@ -1,0 +1,71 @@
+"""The job `to_table` with real Spark tasks, and the manual's examples. tests/tables has the rest, without Spark."""
+
+import json
+import re
+import shlex
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import bookkeeper.spark
+import bookkeeper.sync
+from bookkeeper.cli.app import app
+from bookkeeper.spark.errors import JobError, OptionError
+from tests.support.schema_registry import SchemaRegistry
+from tests.support.tables import Pipeline, rows
+
+from .support import spark_command
+
+PAGE = (Path(__file__).parents[2] / "docs" / "tables.md").read_text()
+
+
+@pytest.fixture
+def pipeline(spark, cluster, tmp_path):
+    uri = f"distributedlog-{cluster.uri}?namespace=/{tmp_path.name}-{tmp_path.stat().st_ino}"
+    with bookkeeper.sync.open_namespace(uri, create=True) as namespace:
+        yield Pipeline(namespace, uri, "orders", tmp_path / "table", spark=spark)
+
+
+def test_the_manuals_examples(spark, cluster, pipeline, tmp_path):
+    page = PAGE.replace("/data/", f"{tmp_path}/")
+    text, append, job = re.search(r"printf '(.*)' \| bookkeeper (.*)\nbookkeeper (.*)", page).groups()
+    env = {"BOOKKEEPER_URI": cluster.uri, "BOOKKEEPER_NAMESPACE": pipeline.uri}
+    assert CliRunner().invoke(app, shlex.split(append), text.encode().decode("unicode_escape"), env).exit_code == 0
+    result = CliRunner().invoke(app, shlex.split(job), env=env)
+    assert result.stdout.startswith("3 records stored, 0 behind; 1 batch"), result.output
+    assert "the column price (double) was added" in result.stderr
+    assert rows(tmp_path / "menu", "_key, price, organic") == [(b"cake", 5, None), (b"tea", 4.5, True)]
+
+    (code,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    exec(code, {"spark": spark, "uri": pipeline.uri})
+    assert rows(tmp_path / "prices", "price") == [(Decimal(price),) for price in ("3.00", "5.00", "4.50")]
+
+
+@pytest.mark.long
+def test_tasks_fetch_schemas_and_report_bad_records(pipeline):
+    with SchemaRegistry(login="ann:secret") as registry:
+        registry.schemas.append({"schema": '"long"'})
+        pipeline.send(("a", b"\0\0\0\0\1\2"), ("b", b"?"))
+        pipeline.send(("c", {"value": 2}), partition=1)
+        options = {"registry": {"url": registry.url, "basic.auth.user.info": "ann:secret"}, "minPartitions": 2}
+        with pytest.raises(JobError, match=r"^stream orders/0, offset 1: "):
+            pipeline.run(**options)
+        with pytest.raises(OptionError, match="status 401"):
+            pipeline.run(registry=registry.url)
+        assert pipeline.run(dead_letters=pipeline.letters, **options).dead_letters == 1
+    assert pipeline.rows("value") == [(1,), (2,)]
+    with pytest.raises(OptionError, match="the declared schema does not fit the table"):
+        pipeline.run(schema="value date")
+
+
+@pytest.mark.long
+def test_the_command_logs_in_to_the_registry_and_prints_json(cluster, pipeline):
+    with SchemaRegistry(login="ann:secret") as registry:
+        registry.schemas.append({"schema": '"long"'})
+        pipeline.send_values(b"\0\0\0\0\1\2")
+        words = ["to-table", "orders", str(pipeline.table), "--namespace", pipeline.uri, "-f", "iceberg", "--json"]
+        words += ["--registry", registry.url, "--registry-login", "ann:secret", "--registry-option", "timeout=60"]
+        status, output, errors = spark_command(*words, uri=cluster.uri)
+    assert (status, json.loads(output)["records"], pipeline.rows("value")) == (0, 1, [(1,)]), errors

@@ -1,0 +1,42 @@
+"""The job `to_table` on real bookies and real tables. Its tasks run in this process, so no JVM is needed."""
+
+import itertools
+
+import pytest
+
+import bookkeeper.sync
+from bookkeeper.spark.session import close_idle
+from bookkeeper.testing import EmbeddedCluster
+from tests.support.tables import FORMATS, Pipeline
+
+_NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="package")
+def cluster():
+    with EmbeddedCluster(3) as running:
+        yield running
+        close_idle()
+
+
+@pytest.fixture(scope="package")
+def uri(cluster):
+    return f"distributedlog-{cluster.uri}?namespace=/streams"
+
+
+@pytest.fixture(scope="package")
+def namespace(uri):
+    with bookkeeper.sync.open_namespace(uri, create=True) as opened:
+        yield opened
+
+
+@pytest.fixture
+def delta(namespace, uri, tmp_path):
+    """A pipeline for tests that do not depend on the table's format."""
+    return Pipeline(namespace, uri, f"topic-{next(_NUMBERS)}", tmp_path / "my table")
+
+
+@pytest.fixture(params=FORMATS)
+def pipeline(delta, request):
+    delta.format = request.param
+    return delta

@@ -1,0 +1,165 @@
+"""Crashes, concurrent jobs, more partitions, retention and compaction."""
+
+import random
+import time
+
+import pytest
+
+from bookkeeper import RetentionMode, RetentionPolicy
+from bookkeeper.spark.errors import StreamLossError
+from bookkeeper.spark.jobs.tables import batches, layout, table
+from bookkeeper.spark.jobs.tables.delta import DeltaFormat
+from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat, _Folder
+from bookkeeper.spark.jobs.tables.source import Source
+from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
+from tests.support.tables import rows
+
+STEPS = [
+    (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaFormat, "_add_columns"),
+    (IcebergFormat, "commit"), (IcebergFormat, "_snapshot"), (_Folder, "_write"), (Source, "release"),
+    (table.Table, "_delete"),
+]  # fmt: skip
+
+
+class Crash(BaseException):
+    pass
+
+
+@pytest.fixture
+def fuse(monkeypatch):
+    """A list whose one number counts down the steps of a job, which crashes after the last."""
+    left = [-1]
+
+    def counted(step):
+        def run(*arguments):
+            result = step(*arguments)
+            left[0] -= 1
+            if left[0] == 0:
+                raise Crash
+            return result
+
+        return run
+
+    for owner, name in STEPS:
+        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
+    return left
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["append", "latest"])
+def test_a_crash_after_any_step_loses_and_doubles_nothing(pipeline, mode, fuse, monkeypatch):
+    monkeypatch.setattr(layout, "MAX_SMALL_FILES", 4)
+    dice, sent, crashes = random.Random(1), [], 0
+    options = {"mode": mode, "dead_letters": pipeline.letters, "history": 0}
+    for steps in range(1, 22):
+        column = f"c{steps // 5}"
+        values = [{"n": len(sent), column: 0.5 if steps % 5 == 4 else 1}, None, b"bad %d" % steps]
+        records = [(f"k{dice.randrange(8)}", value) for value in values]
+        pipeline.send(*records)
+        sent += records
+        fuse[0] = steps
+        try:
+            pipeline.run(**options)
+        except Crash:
+            crashes += 1
+        if steps % 2:  # else the next crash hits the recovery from this one
+            fuse[0] = -1
+            pipeline.run(**options)
+    good = [(key.encode(), value and value["n"]) for key, value in sent if not isinstance(value, bytes)]
+    if mode == "latest":
+        assert sorted(pipeline.rows("_key, n")) == sorted(each for each in dict(good).items() if each[1] is not None)
+    else:
+        assert pipeline.rows("_key, n") == good
+    assert rows(pipeline.letters, "value") == [(value,) for _, value in sent if isinstance(value, bytes)]
+    assert crashes >= 15
+    assert pipeline.run(**options).files == len(list((pipeline.table / "data").iterdir()))
+    assert not list((pipeline.table / "_bookkeeper" / "staging").iterdir())
+
+
+def test_a_second_job_on_the_same_table_doubles_nothing(pipeline, monkeypatch, caplog):
+    pipeline.send_values({"n": 0})
+    pipeline.run()
+    pipeline.send_values({"n": 1})
+    commit = table.Table.commit
+
+    def overtaken(*arguments, **options):
+        monkeypatch.undo()
+        monkeypatch.setattr(table.Table, "_delete", lambda *_: None)  # so that only the commit can notice
+        pipeline.run()
+        commit(*arguments, **options)
+
+    monkeypatch.setattr(table.Table, "commit", overtaken)
+    assert pipeline.run(retry_timeout=600).records == 0
+    assert pipeline.rows("n") == [(0,), (1,)]
+    assert "retrying" in caplog.text
+
+
+def test_a_key_that_was_deleted_in_a_new_partition_does_not_come_back(pipeline, namespace):
+    now = int(time.time() * 1000)
+    pipeline.run(mode="latest")
+    pipeline.send(*[("other", {"n": 0})] * 3, ("deleted", {"n": 1}), ("updated", {"n": 2}), partition=1, txid=now)
+    namespace.topics.alter(pipeline.topic, partitions=3)
+    pipeline.send(("deleted", None), ("updated", {"n": 3}), partition=2, txid=now + 1000)
+    seen = []
+    pipeline.run(mode="latest", maxRecordsPerTrigger=2, on_progress=lambda _: seen.extend(pipeline.rows("_key")))
+    assert (b"deleted",) not in seen
+    assert pipeline.rows("_key, n") == [(b"other", 0), (b"updated", 3)]
+
+
+def test_an_old_tombstone_is_forgotten_only_at_the_end_of_the_topic(delta):
+    old = int((time.time() - batches.TOMBSTONE_SECONDS) * 1000) - 60_000
+    delta.send(*[("other", {"n": 0})] * 3, ("deleted", {"n": 1}), txid=old)
+    delta.send(("deleted", None), partition=1, txid=old + 1000)
+    delta.run(mode="latest", maxRecordsPerTrigger=2)
+    assert delta.rows("_key") == [(b"other",)]
+    assert not list((delta.table / "_bookkeeper" / "tombstones").iterdir())
+
+
+def test_compaction_keeps_the_tombstones_that_the_job_has_not_read(delta, namespace):
+    stream = f"{delta.topic}/0"
+    namespace.topics.alter(delta.topic, configs={"cleanup.policy": "compact", "delete.retention.ms": "0"})
+    delta.send(("a", {"n": 1}), ("b", {"n": 2}), ("b", {"n": 3}))
+    subscriber = delta.run(mode="latest").subscriber
+    assert namespace.lag(stream, subscriber) == 0
+    delta.send(("a", None))
+    delta.send(("c", {"n": 4}))
+    for _ in range(2):
+        namespace.compact(stream, force=True)
+    assert namespace.count(stream) < 5
+    delta.run(mode="latest")
+    assert delta.rows("_key, n") == [(b"b", 3), (b"c", 4)]
+
+
+def test_retention_keeps_the_records_that_the_job_has_not_read(delta, namespace):
+    for n in range(4):
+        delta.send_values({"n": n})
+        if n == 1:
+            delta.run()
+    namespace.purge(f"{delta.topic}/0", RetentionPolicy(RetentionMode.AUTO, max_bytes=1))
+    assert namespace.count(f"{delta.topic}/0") == 2
+    delta.run()
+    assert delta.rows("n") == [(n,) for n in range(4)]
+
+
+@pytest.mark.parametrize("partition", [0, 2])
+def test_records_that_were_deleted_unread_stop_the_job(delta, namespace, partition):
+    delta.run()
+    namespace.topics.alter(delta.topic, partitions=3)
+    for n in range(2):
+        delta.send_values({"n": n}, partition=partition)
+    stream = f"{delta.topic}/{partition}"
+    namespace.truncate(stream, namespace.last(stream).position)
+    with pytest.raises(StreamLossError):
+        delta.run()
+    delta.run(failOnDataLoss=False)
+    assert delta.rows("n") == [(1,)]
+
+
+def test_the_state_keeps_its_stored_form():
+    state = table.State({"mode": "latest"}, "s", {"v": 1}, ["id"], [layout.TableFile("t", 1)], ["r"], [], ["d"])
+    stored = (
+        b'{"v": 1, "job": {"mode": "latest"}, "subscriber": "s", "offset": {"v": 1}, "large": ["id"], '
+        b'"tombstones": [["t", 1]], "removed": ["r"], "dead_letters": [], "delivered": ["d"]}'
+    )
+    assert table.STATE.encode(state) == stored
+    assert table.STATE.decode(stored, "") == state

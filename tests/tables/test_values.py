@@ -1,0 +1,284 @@
+"""Decoding of JSON, of Confluent's framing and of Debezium's events, and the records that are set aside."""
+
+import json
+import uuid
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pyarrow as pa
+import pytest
+from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format, timestamp_pb2
+
+from bookkeeper.errors import BookKeeperError
+from bookkeeper.spark.errors import JobError, OptionError
+from bookkeeper.spark.jobs.tables.columns import Columns, column_type
+from bookkeeper.spark.jobs.tables.decoding import Decoding, RecordDecoder
+from tests.support.certificates import Pki
+from tests.support.schema_registry import SchemaRegistry
+from tests.support.tables import rows
+
+CONTEXT = SerializationContext("orders", MessageField.VALUE)
+SOLD = datetime(2024, 1, 2, 3, 4, 5, tzinfo=UTC)
+
+
+def decode(*values, known=(), **options):
+    """Return the value columns of the decoded rows, and the cause of each dead letter by offset."""
+    count = len(values)
+    records = {
+        "stream": ["t/0"] * count,
+        "sequence_id": range(count),
+        "txid": [0] * count,
+        "timestamp": pa.array([0] * count, pa.timestamp("us", "UTC")),
+        "key": [b"k"] * count,
+        "payload": pa.array(values, pa.binary()),
+    }
+    decoder = RecordDecoder(Decoding(Columns(column_type(pa.struct(known))), dead_letters=True, **options))
+    decoder.add(pa.record_batch(records))
+    found = sorted((row for batch in decoder.rows for row in batch.to_pylist()), key=lambda row: row["_offset"])
+    letters = {row["_offset"]: row["cause"] for batch in decoder.dead_letters for row in batch.to_pylist()}
+    return [{name: row[name] for name in row if row[name] is not None and name[0] != "_"} for row in found], letters
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        b"", b" ", b"null", b"5", b'"text"', b"[]", b'{"n": 1', b'{"n": 1}{"n": 2}', b'{"n": 1}}\n{"v": {"n": 2}',
+        b'{"n": 1}, "w": {}', b'{"n": 1, "n": 2}', b'{"n": "text"}', b'{"n": {"a": 1}}', b'{"N": 1}', b'{"": 1}',
+        b'{"s": "\xff"}', b'{"\xff": 1}', b'{"s": [1, "a"]}', b'{"big": 18446744073709551617}', b"\0\0\0\0\1{}", b"\0",
+        b'{"s": [0.5, 9007199254740993]}', b'{"a":' * 40 + b"1" + b"}" * 40, b'{"a":' + b"[" * 200_000,
+        b'{"a":' + b"[" * 200_000 + b"]" * 200_000 + b"}",
+        json.dumps({f"c{n}": n for n in range(2001)}).encode(),
+    ],
+    ids=lambda value: repr(value[:30]),
+)  # fmt: skip
+def test_a_bad_value_does_not_affect_its_neighbours(bad):
+    found, letters = decode(b'{"n": 1}', bad, b'{\n "n": 2\n}\n')
+    assert (found, list(letters)) == ([{"n": 1}, {"n": 2}], [1])
+
+
+def test_json_keeps_text_and_integers_exact():
+    value = {"day": "2024-01-02", "at": ["2024-01-02 03:04:05"], "id": (1 << 62) + 1, "far": 1e300, "_key": "k"}
+    (found,), letters = decode(json.dumps(value).encode(), b'{"id": 0.5}')
+    assert found == {"value_key" if name == "_key" else name: each for name, each in value.items()}
+    assert "the column id would hold both fractions and integers beyond 2^53" in letters[1]
+
+
+def test_json_takes_the_types_of_the_table():
+    known = {
+        "price": pa.decimal128(20, 2),
+        "sold": pa.timestamp("us", "UTC"),
+        "days": pa.list_(pa.date32()),
+        "counts": pa.map_(pa.string(), pa.int64()),
+    }
+    found, letters = decode(
+        b'{"price": 123456789012345678.91, "sold": "2024-01-02T04:04:05+01:00", "days": ["2024-02-29"]}',
+        b'{"price": "0.10", "sold": "2024-01-02 03:04:05", "counts": {"a": 1, "b": 2}}',
+        b'{"price": 0.001}',
+        b'{"sold": "yesterday"}',
+        b'{"counts": [1]}',
+        b'{"counts": {}}',
+        known=known.items(),
+    )
+    assert found == [
+        {"price": Decimal("123456789012345678.91"), "sold": SOLD, "days": [date(2024, 2, 29)]},
+        {"price": Decimal("0.10"), "sold": SOLD, "counts": [("a", 1), ("b", 2)]},
+        {"counts": []},
+    ]
+    assert list(letters) == [2, 3, 4]
+
+
+@pytest.mark.parametrize("debezium", [False, True])
+def test_a_large_batch_is_decoded_like_single_values(debezium):
+    values = [{"n": n, "day": "2024-01-02", "to": {"tags": ["a"]}} for n in range(6000)]
+    values[3000]["n"], values[4000]["new"], values[5000]["n"], values[5999]["n"] = 0.5, True, "bad", (1 << 53) + 1
+    texts = [json.dumps(event("c", None, value) if debezium else value).encode() for value in values]
+    found, letters = decode(*texts, debezium=debezium)
+    assert (found, list(letters)) == (values[:5000] + values[5001:5999], [5000, 5999])
+
+
+def test_a_map_takes_any_number_of_keys():
+    values = [json.dumps({"seen": {f"user {n}": n}}).encode() for n in range(2100)]
+    found, _ = decode(*values, known=[("seen", pa.map_(pa.string(), pa.int64()))])
+    assert found == [{"seen": [(f"user {n}", n)]} for n in range(2100)]
+
+
+def test_a_bad_record_stops_the_job_until_it_has_a_dead_letter_table(pipeline):
+    pipeline.send(("a", {"n": 1}), ("b", b"{"), (None, {"n": 2}))
+    with pytest.raises(JobError, match=f"stream {pipeline.topic}/0, offset 1: .*dead-letter table"):
+        pipeline.run()
+    assert pipeline.run(mode="latest", dead_letters=pipeline.letters).dead_letters == 2
+    assert pipeline.rows("n") == [(1,)]
+    found = rows(pipeline.letters, "_partition, _offset, _key, value, cause like '%no key%'")
+    assert found == [(0, 1, b"b", b"{", False), (0, 2, None, b'{"n": 2}', True)]
+
+
+def test_tasks_that_disagree_on_a_new_column_settle_on_one_type(delta):
+    delta.send_values({"x": 1, "id": 1 << 60})
+    delta.send_values({"x": "text"}, {"y": 2}, partition=1)
+    delta.run(dead_letters=delta.letters, maxRecordsPerPartition=1)
+    delta.send_values({"id": 0.5})
+    delta.run(dead_letters=delta.letters)
+    assert delta.rows("x, y, id") == [(1, None, 1 << 60), (None, 2, None)]
+    assert rows(delta.letters, "value") == [(b'{"x": "text"}',), (b'{"id": 0.5}',)]
+
+
+def event(op, before, after):
+    return {"before": before, "after": after, "source": {"table": "orders"}, "op": op, "ts_ms": 1}
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_debezium_events_update_and_delete(delta, wrapped):
+    schema = {"type": "struct", "fields": [{"field": "payload", "default": 0}, {"default": "false"}]}
+    events = [
+        ("1", event("r", None, {"id": 1, "n": 1})),
+        ("2", event("c", None, {"id": 2, "n": 2})),
+        ("1", event("u", {"id": 1, "n": 1}, {"id": 1, "n": 3})),
+        ("2", event("d", {"id": 2}, None)),
+        ("3", event("t", None, None)),
+        ("3", event("u", None, None)),
+        ("3", {"id": 3}),
+    ]
+    delta.send(*((key, {"schema": schema, "payload": each} if wrapped else each) for key, each in events))
+    delta.run(mode="latest", debezium=True, dead_letters=delta.letters)
+    assert delta.rows("id, n") == [(1, 3)]
+    assert [offset for offset, _ in delta.causes()] == [4, 5, 6]
+    delta.table = delta.table.with_name("history")
+    delta.run(debezium=True, dead_letters=delta.table.with_name("more letters"))
+    assert delta.rows("id, n, _deleted") == [(1, 1, False), (2, 2, False), (1, 3, False), (2, None, True)]
+
+
+@pytest.fixture
+def registry():
+    with SchemaRegistry() as server, SchemaRegistryClient({"url": server.url}) as client:
+        server.client = client
+        yield server
+
+
+def record(name="Order", **fields):
+    return {"type": "record", "name": name, "fields": [{"name": key, "type": kind} for key, kind in fields.items()]}
+
+
+def avro(client, schema, value, references=()):
+    return AvroSerializer(client, Schema(json.dumps(schema), "AVRO", list(references)))(value, CONTEXT)
+
+
+def test_a_topic_mixes_avro_versions_with_json(pipeline, registry):
+    client, token = registry.client, uuid.uuid4()
+    client.register_schema("address", Schema(json.dumps(record("Address", city="string")), "AVRO"))
+    second = record(
+        n="long",
+        to=["null", "Address"],
+        price={"type": "bytes", "logicalType": "decimal", "precision": 6, "scale": 2},
+        sold={"type": "long", "logicalType": "timestamp-millis"},
+        tokens={"type": "map", "values": {"type": "array", "items": {"type": "string", "logicalType": "uuid"}}},
+        state={"type": "enum", "name": "State", "symbols": ["NEW"]},
+        either=["int", "string"],
+        parent=["null", "Order"],
+    )
+    value = {"n": 1 << 40, "to": {"city": "Oslo"}, "price": Decimal("1.50"), "sold": SOLD, "tokens": {"a": [token]}}
+    value |= {"state": "NEW", "either": "x", "parent": None}
+    first = avro(client, record(n="int"), {"n": 1})
+    pipeline.send_values(first)
+    pipeline.run(registry=registry.url)
+    json_id = client.register_schema("json", Schema('{"type": "object"}', "JSON"))
+    pipeline.send_values(
+        avro(client, second, value, [SchemaReference("Address", "address", 1)]),
+        first,
+        b"\0" + json_id.to_bytes(4) + b'{"n": 3, "price": 2.25}',
+        {"n": 4},
+        b"\0\0\0\0\x63unknown",
+        first + b"!",
+        first[:-1],
+    )
+    pipeline.run(registry=registry.url, dead_letters=pipeline.letters)
+    assert pipeline.rows("n") == [(1,), (1 << 40,), (1,), (3,), (4,)]
+    found = pipeline.rows('"to".city, price, sold, tokens, state, either, parent')[1]
+    assert found == ("Oslo", Decimal("1.50"), SOLD, [("a", [str(token)])], "NEW", '"x"', None)
+    causes = dict(pipeline.causes())
+    assert (list(causes), causes[5]) == ([5, 6, 7], "schema 99: the registry does not have it")
+
+
+def test_debezium_events_in_avro(delta, registry):
+    schema = record("Envelope", before=["null", record("Value", id="int")], after=["null", "Value"], op="string")
+    events = [("1", "c", None, {"id": 1}), ("2", "c", None, {"id": 2}), ("1", "d", {"id": 1}, None)]
+    delta.send(*((key, avro(registry.client, schema, event(*rest))) for key, *rest in events), ("1", None))
+    delta.run(mode="latest", debezium=True, registry=registry.url)
+    assert delta.rows("id") == [(2,)]
+
+
+PROTO_FILES = (
+    """name: "address.proto" package: "shop" syntax: "proto3"
+    message_type { name: "Address" field { name: "city" number: 1 type: TYPE_STRING } }""",
+    """name: "order.proto" package: "shop" syntax: "proto3"
+    dependency: ["address.proto", "google/protobuf/timestamp.proto"]
+    enum_type { name: "State" value { name: "NEW" number: 0 } value { name: "PAID" number: 1 } }
+    message_type { name: "Ping" field { name: "n" number: 1 type: TYPE_INT32 } }
+    message_type {
+        name: "Order"
+        field { name: "n" number: 1 type: TYPE_INT64 }
+        field { name: "address" number: 2 type: TYPE_MESSAGE type_name: ".shop.Address" }
+        field { name: "sold" number: 3 type: TYPE_MESSAGE type_name: ".google.protobuf.Timestamp" }
+        field { name: "state" number: 4 type: TYPE_ENUM type_name: ".shop.State" }
+        field { name: "sizes" number: 5 type: TYPE_UINT64 label: LABEL_REPEATED }
+        field { name: "parent" number: 6 type: TYPE_MESSAGE type_name: ".shop.Order" }
+        field { name: "tags" number: 7 type: TYPE_MESSAGE type_name: ".shop.Order.TagsEntry" label: LABEL_REPEATED }
+        nested_type {
+            name: "TagsEntry" options { map_entry: true }
+            field { name: "key" number: 1 type: TYPE_STRING } field { name: "value" number: 2 type: TYPE_BYTES }
+        }
+    }""",
+)
+
+
+def test_protobuf_messages_of_several_types(pipeline, registry):
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
+    for text in PROTO_FILES:
+        pool.AddSerializedFile(text_format.Parse(text, descriptor_pb2.FileDescriptorProto()).SerializeToString())
+    Ping, Order = (message_factory.GetMessageClass(pool.FindMessageTypeByName(f"shop.{n}")) for n in ("Ping", "Order"))
+    order = Order(n=2, address={"city": "Oslo"}, state=1, sizes=[2**64 - 1], parent={"n": 7}, tags={"a": b"\xff"})
+    order.sold.FromDatetime(SOLD)
+    values = [ProtobufSerializer(type(each), registry.client)(each, CONTEXT) for each in (Ping(n=1), order, Order())]
+    pipeline.send_values(*values, values[1][:-1], values[0][:5] + b"\x02\x12")
+    pipeline.run(registry=registry.url, dead_letters=pipeline.letters)
+    assert pipeline.rows("n, address.city, sold, state, sizes, parent, tags") == [
+        (1, None, None, None, None, None, None),
+        (2, "Oslo", SOLD, "PAID", [2**64 - 1], '{"n": "7"}', [("a", b"\xff")]),
+        (0, None, None, "NEW", [], None, []),
+    ]
+    assert [offset for offset, _ in pipeline.causes()] == [3, 4]
+
+
+def test_a_registry_outage_is_retried_and_makes_no_dead_letter(delta):
+    with SchemaRegistry() as registry, SchemaRegistryClient({"url": registry.url}) as client:
+        delta.send_values(avro(client, {"type": "string"}, "text"))
+        options = {"registry": registry.url, "dead_letters": delta.letters}
+        registry.failures = 3
+        with pytest.raises(BookKeeperError, match="status 503"):
+            delta.run(**options)
+        assert delta.run(retry_timeout=600, **options).records == 1
+        delta.send_values(avro(client, {"type": "string"}, "more"))
+    with pytest.raises(BookKeeperError, match="the schema registry is unreachable"):
+        delta.run(**options)
+    assert (delta.rows("value"), delta.causes()) == ([("text",)], [])
+
+
+def test_a_registry_with_tls_and_a_password(delta, tmp_path):
+    pki = Pki(tmp_path / "pki")
+    with SchemaRegistry(login="ann:secret", identity=pki.issue("registry")) as registry:
+        settings = {"url": registry.url, "ssl.ca.location": pki.ca, "basic.auth.user.info": "ann:secret"}
+        with SchemaRegistryClient(settings) as client:
+            delta.send_values(avro(client, record(n="int"), {"n": 1}))
+        for wrong, message in (
+            ({"basic.auth.user.info": "ann:guess"}, "status 401; check basic.auth.user.info"),
+            ({"ssl.ca.location": Pki(tmp_path / "other").ca}, "is not trusted"),
+            ({"url": f"{registry.url}/elsewhere"}, "status 404; check its URL"),
+        ):
+            with pytest.raises(OptionError, match=message):
+                delta.run(registry=settings | wrong, dead_letters=delta.letters, retry_timeout=600)
+        delta.run(registry=settings, dead_letters=delta.letters)
+    assert (delta.rows("n"), delta.causes()) == ([(1,)], [])
