@@ -3,7 +3,7 @@
     python3 examples/administration.py zk://zk1:2181/ledgers bookie1:3181 metadata.backup
 
 Start its replacement first. The bookies need `httpServerEnabled=true`, and autorecovery must be running. Stop the
-bookie when the script asks for that. After an interruption, run the same command again.
+bookie when the script asks for that. If the script is interrupted before the bookie is gone, run it again.
 """
 
 import argparse
@@ -12,6 +12,8 @@ import sys
 
 import bookkeeper
 from bookkeeper.administration import BookieState
+
+RUNNING = (BookieState.WRITABLE, BookieState.READ_ONLY)
 
 
 def show(progress: bookkeeper.Progress) -> None:
@@ -22,16 +24,14 @@ async def retire(admin: bookkeeper.Admin, bookie: str) -> None:
     async def state() -> BookieState | None:
         return next((each.state for each in await admin.bookies.list() if each.bookie == bookie), None)
 
-    if await state() is None:
-        print(f"{bookie} is not a member of the cluster")
-        return
-    if await state() is not BookieState.DOWN:
+    if await state() in RUNNING:
         await admin.bookies.set_read_only(bookie)
         result = await admin.bookies.drain(bookie, progress=show)
         if not result.done:
-            sys.exit(f"{bookie} still has data: check that the other bookies have space, and try again")
+            reasons = {each.reason for each in result.remaining.blocked} | set(result.failed.values())
+            sys.exit(f"{bookie} stays read-only, and still has data: {'; '.join(sorted(reasons))}")
         print(f"moved {result.moved_ledgers} ledgers; stop {bookie} now", flush=True)
-    while await state() is not BookieState.DOWN:  # noqa: ASYNC110
+    while await state() in RUNNING:  # noqa: ASYNC110
         await asyncio.sleep(1)
     await admin.bookies.decommission(bookie, progress=show)
     print(f"decommissioned {bookie}")

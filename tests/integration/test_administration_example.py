@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from asyncio.subprocess import PIPE
 
 import bookkeeper
 from bookkeeper.processes.cluster import LocalCluster
@@ -11,7 +12,7 @@ from tests.support.pages import ROOT
 from .conftest import SMALL
 
 
-async def test_the_script_retires_a_bookie_and_can_run_again(tmp_path):
+async def test_the_script_retires_a_bookie_and_refuses_an_unknown_one(tmp_path):
     settings = SMALL | {"autoRecoveryDaemonEnabled": "true"}
     async with LocalCluster(RealRuntime(), tmp_path, 3, settings=settings, http=True) as cluster:
         old = cluster.bookies[0]
@@ -20,17 +21,16 @@ async def test_the_script_retires_a_bookie_and_can_run_again(tmp_path):
                 await ledger.append_many([b"entry"] * 100)
             await cluster.add()
 
-            for run in ("first", "second"):
-                words = ROOT / "examples/administration.py", cluster.uri, old.id, tmp_path / "backup"
-                script = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
-                if run == "first":
-                    assert (await script.stdout.readline()).decode() == f"moved 1 ledgers; stop {old.id} now\n"
-                    await cluster.terminate(old)
-                printed = (await script.communicate())[0].decode()
-                assert (f"decommissioned {old.id}" in printed) == (run == "first")
-                assert "backed up 1 ledgers" in printed
-                findings = (await bookkeeper.Admin(bk).diagnose(disk_full=1, slow_seconds=600)).findings
-                assert [finding for finding in findings if finding.severity] == []
-                assert (script.returncode == 0) == printed.endswith("healthy\n")
+            words = sys.executable, ROOT / "examples/administration.py", cluster.uri, old.id, tmp_path / "backup"
+            script = await asyncio.create_subprocess_exec(*words, stdout=PIPE)
+            assert (await script.stdout.readline()).decode() == f"moved 1 ledgers; stop {old.id} now\n"
+            await cluster.terminate(old)
+            printed = (await script.communicate())[0].decode()
+            assert printed.startswith(f"decommissioned {old.id}\nbacked up 1 ledgers")
+            assert (await bookkeeper.Admin(bk).diagnose(disk_full=1, slow_seconds=600)).healthy
+            assert (script.returncode == 0) == printed.endswith("healthy\n")  # this machine's disk may be full
 
+            script = await asyncio.create_subprocess_exec(*words, stderr=PIPE)
+            assert f"{old.id} is not a bookie" in (await script.communicate())[1].decode()
+            assert script.returncode == 1
             assert old.id not in (await bk.get_ledger_metadata(ledger.id)).ensembles[0]

@@ -19,6 +19,7 @@ from bookkeeper.errors import (
     UnsafeOperationError,
 )
 from bookkeeper.metadata.lost_entries import lost_entries
+from bookkeeper.metadata.rebalance_status import read_status
 
 from .healing import bad_copies, closed_ledgers, healers, names_in
 from .scenario import play
@@ -180,7 +181,8 @@ def refusals(error, operations, match=None):
 
         async def state():
             ledgers = [each async for each in admin.ledgers.scan(metadata=True)]
-            return ledgers, await admin.bookies.ids(), await admin.bookies.assignments(), await admin.repair.status()
+            bookies = await admin.bookies.ids(), await admin.bookies.assignments()
+            return ledgers, bookies, await admin.repair.status(), await read_status(admin.client.context.driver.unwrapped)
 
         before = await run(state())
         for operation in operations:
@@ -200,6 +202,8 @@ def test_a_missing_bookie_is_reported_with_a_remedy():
         lambda admin: admin.bookies.change_settings({"logLevel": "INFO"}, ["typo:1"]),
         lambda admin: admin.bookies.test("typo:1"),
         lambda admin: admin.bookies.endpoints("typo:1"),
+        lambda admin: admin.bookies.address("typo:1"),
+        lambda admin: admin.losses.plan(gone=["typo:1:/disk"]),
         lambda admin: admin.repair.recover(["b1:3181", "typo:1"]),
         lambda admin: admin.rebalancing.plan(drain=["typo:1"]),
     ]
@@ -219,6 +223,8 @@ def test_wrong_arguments_are_refused():
     operations = [
         lambda admin: admin.bookies.decommission("not an id"),
         lambda admin: admin.bookies.decommission(1),
+        lambda admin: admin.bookies.decommission("typo:1", missing_ok="no"),
+        lambda admin: admin.bookies.set_read_only("b1:3181", "false"),
         lambda admin: admin.bookies.drain("b1:3181", rate=-5),
         lambda admin: admin.bookies.assign("b1:3181"),
         lambda admin: admin.bookies.assign("b1:3181", groups="fast"),

@@ -122,11 +122,12 @@ class Bookies(Operations):
 
     @operation
     async def address(self, bookie: str) -> BookieAddress:
-        """Return the address at which clients reach a bookie, with its host name resolved."""
+        """Return where clients reach a bookie, with its host name resolved. Raises `BookieNotFoundError`."""
         at, network = None, self._context.runtime.network
         with suppress(BookieNotFoundError, CorruptMetadata):
             at = (await self.endpoints(bookie)).bookie_rpc()
         if at is None:
+            await self._context.require_known(BookieId(bookie))
             return BookieAddress(BookieId(bookie))
         try:
             ip = await network.resolve(at.host)
@@ -174,7 +175,7 @@ class Bookies(Operations):
         if names is None and location is None:
             raise IncorrectParameterError("there is nothing to assign: pass groups or a rack")
         if not new and name not in await self.assignments():
-            await self._context.require_known(name, ", or pass --new")
+            await self._context.require_known(name, ", or declare it new (--new, new=True)")
         await mapping.assign(self._driver.tree, name, names, location)
         return (await self.assignments()).get(name, Assignment())
 
@@ -186,7 +187,7 @@ class Bookies(Operations):
         `BookKeeperError` if its API is off or refuses the request.
         """
         name = bookie_id(bookie)
-        response = await (await self._api([name])).put(name, MODE, {"readOnly": bool(read_only)})
+        response = await (await self._api([name])).put(name, MODE, {"readOnly": read_only})
         if response.get("readOnly") and not read_only:
             raise IllegalOpError(f"{bookie} stays read-only; `bookkeeper doctor` says why")
 
@@ -238,8 +239,8 @@ class Bookies(Operations):
         running, and `BookieNotFoundError` if neither the cluster nor a ledger knows the bookie, unless `missing_ok`.
         """
         name, stage = bookie_id(bookie), "re-replicating ledgers"
-        if not (missing_ok or name in await self.ids() or await manual.dependent_ledgers(self._driver, name)):
-            await self._context.require_known(name)
+        if not missing_ok:
+            await self._context.require_known_or_used(name)
         done = total = 0
 
         def waiting(left: int, seconds: float) -> None:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ..autorecovery.daemon import repair_with
+from ..autorecovery.manual import dependent_ledgers
 from ..autorecovery.repair import Repair
 from ..client.arguments import check_integer, wrong_type
 from ..client.client import BookKeeper
@@ -71,6 +73,14 @@ class AdminContext:
         if bookie not in known and not await self.driver.registration.is_registered(bookie):
             raise BookieNotFoundError(f"{bookie} is not a bookie of {self.uri}: see `bookkeeper bookies list`{remedy}")
 
+    async def require_known_or_used(self, bookie: BookieId) -> None:
+        """Like `require_known`, but also accept a bookie that has lost its cookie while ledgers still need it."""
+        try:
+            await self.require_known(bookie)
+        except BookieNotFoundError:
+            if not await dependent_ledgers(self.driver, bookie):
+                raise
+
     @asynccontextmanager
     async def store_timeout(self) -> AsyncIterator[None]:
         """Interrupt the block with `StoreTimeout` if the store stops responding. Raises `ClientClosedError`."""
@@ -123,11 +133,15 @@ class Operations:
 def operation(
     method: Callable[Concatenate[G, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[G, P], Coroutine[Any, Any, T]]:
-    """Make a public method check its callbacks, and fail instead of waiting forever for the metadata store."""
+    """Make a public method check its callbacks and flags, and fail instead of waiting forever for the store."""
+    parameters = [*inspect.signature(method).parameters.values()][1:]
+    flags = {each.name for each in parameters if each.annotation == "bool"}
 
     @functools.wraps(method)
     async def guarded(self: G, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        for name, value in kwargs.items():
+        for name, value in (*zip((each.name for each in parameters), args, strict=False), *kwargs.items()):
+            if name in flags:
+                check_type(name, value, bool)  # "no" would be true
             if (name == "progress" or name.startswith("on_")) and not callable(value):
                 wrong_type(name, "a function", value)
         async with self._context.store_timeout():

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ..autorecovery.unrecoverable import Loss, Unrecoverable
 from ..errors import BKError, MetadataError, NoSuchLedger, ServiceUnavailable
+from ..types import BookieId
 from .context import Operations, check_range, check_type, listed, operation
 from .progress import Progress, ProgressCallback, ignore
 
@@ -31,6 +32,7 @@ class Losses(Operations):
         *,
         gone: Collection[str] = (),
         verify: bool = True,
+        missing_ok: bool = False,
         progress: ProgressCallback = ignore,
     ) -> LossPlan:
         """Find what each unrecoverable ledger would lose, and change nothing.
@@ -40,13 +42,16 @@ class Losses(Operations):
           bookie or disk could undo has `obstacles`, and will not be accepted.
         - `verify`: read every entry of the ledgers that a search finds. False is faster, but can miss damage.
 
-        Raises `IllegalOpError` if a bookie in `gone` is running, or has no such disk.
+        Raises `IllegalOpError` if a bookie in `gone` is running, or has no such disk, and `BookieNotFoundError` if
+        neither the cluster nor a ledger knows it, unless `missing_ok`.
         """
         wanted = None if ledger_ids is None else listed("the ledger ids", ledger_ids)
         for ledger_id in wanted or ():
             check_range("a ledger id", ledger_id)
         await self._context.require_cluster()
         ledgers = await self._ledgers(listed("gone", gone))
+        for each in () if missing_ok else gone:
+            await self._context.require_known_or_used(BookieId(each.partition(":/")[0]))
         if wanted is None:
             progress(Progress("searching for unrecoverable ledgers"))
             async with aclosing(ledgers.find()) as search:

@@ -98,6 +98,8 @@ class Rebalancing(Operations):
         rebalances or after a restore of the metadata.
         """
         goal = _goal(drain, tolerance, rate)
+        if not all([await self._driver.registration.is_registered(each) for each in goal.drain]):
+            await self.plan(drain=goal.drain)  # raises before a run is recorded
         async with self._rebalancer(goal, progress) as (rebalancer, placement):
             last = await rebalancer.run(
                 lambda first: on_plan(_described(first, placement)), lambda status: progress(_progress(status))
@@ -128,7 +130,7 @@ class Rebalancing(Operations):
                 return True
         except CorruptMetadata as error:
             progress(Progress("planning", warning=f"warning: cannot read the stored racks: {error}"))
-        note = "note: no racks are known; if the clients use a topology script, pass their settings with --conf"
+        note = "note: no racks are known; if the clients use a topology script, pass their settings (--conf, config=)"
         progress(Progress("planning", warning=note))
         return False
 

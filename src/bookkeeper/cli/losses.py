@@ -71,7 +71,9 @@ def losses(
 
     async def work(admin: Admin) -> Sequence[Loss]:
         with showing_progress() as progress:
-            plan = await admin.losses.plan(ledger_ids or None, gone=gone, verify=options.apply, progress=progress)
+            plan = await admin.losses.plan(
+                ledger_ids or None, gone=gone, verify=options.apply, missing_ok=True, progress=progress
+            )
         if options.apply:
             return await admin.losses.accept(plan, on_ledger=show)
         for loss in plan.losses:

@@ -193,7 +193,7 @@ class Connection:
             return error.message or error.status.name
         text = str(error) or type(error).__name__
         if isinstance(error, ConnectionRefusedError | TimeoutError):
-            return text
+            return f"{text}; check that etcd is running and reachable from here"
         hint = "check etcdCaFile, etcdCertFile and etcdKeyFile" if self.tls else "check whether etcd requires TLS"
         return f"{text} (if this persists, {hint})"
 
