@@ -113,7 +113,7 @@ demo-heal: compile ## kill one bookie, wipe another, and watch autorecovery (FIL
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
 $(VENV)/.spark: $(VENV)/.base
-	$(INSTALL) -e '.[spark]'
+	$(INSTALL) -e '.[spark,delta]'
 	@touch $@
 
 .PHONY: demo-spark
@@ -121,7 +121,7 @@ demo-spark: java compile $(VENV)/.spark ## read, export and scrub with Spark whi
 	$(BIN)/bookkeeper spark demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-pipeline
-demo-pipeline: java compile $(VENV)/.spark ## stream files to Parquet while processes are killed (FILE=...; JDK)
+demo-pipeline: java compile $(VENV)/.spark ## stream files to a table while processes are killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo-pipeline $${FILE:+"$$FILE"}
 
 .PHONY: try-out

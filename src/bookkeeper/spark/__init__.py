@@ -14,7 +14,7 @@ Requires Java 17 or newer and the spark extra (`pip install '.[spark]'` in a clo
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -23,6 +23,8 @@ from ..types import parse_bookie_id
 from .launch import require_packages
 
 if TYPE_CHECKING:
+    from threading import Event
+
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.streaming.query import StreamingQuery
 
@@ -36,12 +38,13 @@ if TYPE_CHECKING:
     from .jobs.rereplicate import RereplicatePlan, RereplicateReport
     from .jobs.running import OnProgress
     from .jobs.scrub import ScrubReport
+    from .jobs.tables.plan import TableReport
     from .jobs.usage import UsageReport
     from .options import ReadOptions
 
 __all__ = [
     "enable", "export", "export_stream", "ingest", "lag", "mend", "offload", "read_ledgers", "rebuild",
-    "register_views", "rereplicate", "scrub", "start_ingest", "usage", "watch_backlog", "write_stream",
+    "register_views", "rereplicate", "scrub", "start_ingest", "to_table", "usage", "watch_backlog", "write_stream",
 ]  # fmt: skip
 
 
@@ -311,6 +314,72 @@ def start_ingest(
         uri, stream, source, format, checkpoint, sink_id, None, payload, reading or {}, _as_text(options), *record
     )
     return ContinuousIngest(spark, plan, interval)
+
+
+def to_table(
+    spark: SparkSession | None,
+    uri: str,
+    source: str,
+    table: str,
+    *,
+    format: str = "delta",
+    mode: str = "append",
+    schema: str | None = None,
+    debezium: bool = False,
+    registry: str | Mapping[str, Any] | None = None,
+    dead_letters: str | None = None,
+    catalog: str | None = None,
+    follow: bool = False,
+    interval: float = 30.0,
+    history: float = 900.0,
+    retry_timeout: float | None = None,
+    stop: Event | None = None,
+    on_progress: Callable[[TableReport], None] | None = None,
+    **options: Any,
+) -> TableReport:
+    """Write a topic or stream to a Delta or Iceberg table, exactly once. A rerun continues where the table ends.
+
+    - `spark`: the session that runs the tasks. With None they run in this process, one at a time.
+    - `uri`: the namespace URI. `source` names the topic or stream.
+    - `table`: a directory or URI shared by the driver and all executors; with `catalog`, a name such as `shop.orders`.
+    - `format`: `delta` or `iceberg`. Each needs the extra of that name.
+    - `mode`: `append` stores every record; `latest` keeps the last row of each key, and applies deletions.
+    - `schema`: types for some or all columns, such as `"price decimal(10,2), sold timestamp"`.
+    - `debezium`: the values are Debezium's change events.
+    - `registry`: a schema registry's URL, or the settings of Confluent's `SchemaRegistryClient`.
+    - `dead_letters`: a table for records that cannot be decoded. By default they stop the job.
+    - `catalog`: the name of an Iceberg catalog in PyIceberg's configuration.
+    - `follow`: keep running, with a batch every `interval` seconds. By default the job stops at the present end.
+    - `history`: the seconds for which the table's earlier versions stay readable.
+    - `retry_timeout`: the seconds for which an outage is retried. Default: five minutes; with `follow`, a day.
+    - `stop`: an event that ends the job after its current batch.
+    - `on_progress`: called with the report so far, before and after each batch.
+    - `options`: options of a streaming read, such as `startingOffsets` and `maxBytesPerTrigger`.
+
+    Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record or a failed task.
+    """
+    require_packages()
+    from .jobs.tables import job
+    from .jobs.tables.plan import TablePlan
+
+    plan = TablePlan(
+        uri,
+        source,
+        str(table),
+        format=format.lower(),
+        mode=mode.lower(),
+        schema=schema,
+        debezium=debezium,
+        registry={"url": registry} if isinstance(registry, str) else registry and _as_text(dict(registry)),
+        dead_letters=None if dead_letters is None else str(dead_letters),
+        catalog=catalog,
+        follow=follow,
+        interval=interval,
+        history=history,
+        retry_timeout=retry_timeout,
+        options=_as_text(options),
+    )
+    return job.to_table(spark, plan, on_progress, stop)
 
 
 def offload(

@@ -33,6 +33,7 @@ from .offload import offload
 from .rebuild import rebuild
 from .rereplicate import rereplicate
 from .scrub import scrub
+from .to_table import to_table
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -48,6 +49,7 @@ app.command()(rebuild)
 app.command()(offload)
 app.command()(scrub)
 app.command()(mend)
+app.command(name="to-table")(to_table)
 
 # --- export ---
 
@@ -375,7 +377,7 @@ def demo_pipeline(
         str | None, typer.Option("--drive", hidden=True, help="Run as the demo's driver, with FILE as its directory.")
     ] = None,
 ) -> None:
-    """Stream files to Parquet while a worker, a bookie and the driver are killed."""
+    """Stream files to a table while a worker, a bookie and the driver are killed."""
     if drive is not None:
         from ..demos import pipeline_job as pipeline
 
