@@ -182,7 +182,12 @@ def refusals(error, operations, match=None):
         async def state():
             ledgers = [each async for each in admin.ledgers.scan(metadata=True)]
             bookies = await admin.bookies.ids(), await admin.bookies.assignments()
-            return ledgers, bookies, await admin.repair.status(), await read_status(admin.client.context.driver.unwrapped)
+            return (
+                ledgers,
+                bookies,
+                await admin.repair.status(),
+                await read_status(admin.client.context.driver.unwrapped),
+            )
 
         before = await run(state())
         for operation in operations:
