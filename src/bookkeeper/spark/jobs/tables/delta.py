@@ -50,8 +50,8 @@ class DeltaFormat(TableFormat):
             self.version = self._table.transaction_version(VERSION_KEY)
             self.row = column_type(pa.struct(pa.schema(self._table.schema().to_arrow())))
             listed = pa.table(self._table.get_add_actions())
-        paths, sizes = (listed[name].to_pylist() if len(listed) else [] for name in ("path", "size_bytes"))
-        self.files = [TableFile(unquote(path), size) for path, size in zip(paths, sizes, strict=True)]
+        found = listed.select(["path", "size_bytes"]).to_pylist() if len(listed) else []
+        self.files = [TableFile(unquote(file["path"]), file["size_bytes"]) for file in found]
 
     def _open(self, initial: DataType) -> DeltaTable:
         uri, options = self._place.name, _storage_options(self._place)

@@ -86,14 +86,13 @@ class IcebergFormat(TableFormat):
     def commit(self, commit: Commit) -> None:
         metadata, updates = self._metadata, list[Any]()
         if commit.row != self.row:
-            updates += [update.AddSchemaUpdate(schema=self._schema(commit.row)), update.SetCurrentSchemaUpdate()]
+            updates += [update.AddSchemaUpdate(schema_=self._schema(commit.row)), update.SetCurrentSchemaUpdate()]
             metadata = update.update_table_metadata(metadata, tuple(updates))
         snapshot = self._snapshot(commit, metadata)
+        branch = {"ref-name": MAIN_BRANCH, "type": SnapshotRefType.BRANCH, "snapshot-id": snapshot.snapshot_id}
         updates += [
             update.AddSnapshotUpdate(snapshot=snapshot),
-            update.SetSnapshotRefUpdate(
-                ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH, snapshot_id=snapshot.snapshot_id
-            ),
+            update.SetSnapshotRefUpdate.model_validate(branch),
             update.SetPropertiesUpdate(updates={VERSION_KEY: str(commit.version)}),
         ]
         if expired := self._expired(snapshot):

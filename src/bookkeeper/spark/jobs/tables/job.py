@@ -19,7 +19,7 @@ from pyspark.sql import SparkSession
 
 from ....errors import BookieRequestError, BookKeeperError
 from ....streams.internal import DLSN, DataType, arrow_type, struct_of
-from ...errors import JobError, OptionError, ReplicasUnavailableError, is_outage
+from ...errors import JobError, OptionError, ReplicasUnavailableError, StreamLossError, is_outage
 from ...files import locate, reach
 from ...session import namespace_session
 from ...streaming.offsets import Offset
@@ -225,7 +225,7 @@ def _attempt(work: Callable[[T], R], unit: T) -> R | _Failure:
     except (BookKeeperError, OSError) as error:
         if _is_transient(error):
             return _Failure(_TransientError(str(error)))
-        return _Failure(error if type(error).__module__ == JobError.__module__ else JobError(str(error)))
+        return _Failure(error if isinstance(error, OptionError | StreamLossError) else JobError(str(error)))
 
 
 def _run_tasks(spark: SparkSession | None, units: Sequence[T], work: Callable[[T], R]) -> list[R]:

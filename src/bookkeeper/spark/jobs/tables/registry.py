@@ -45,7 +45,7 @@ class Registry:
             raise OptionError(f"invalid settings for the schema registry: {error}") from None
 
     def close(self) -> None:
-        self._client.__exit__()
+        self._client.__exit__()  # type: ignore[no-untyped-call]
 
     def decoder(self, schema_id: int) -> Decoder | None:
         """Return the decoder of a schema, or None for a JSON schema.
