@@ -1,7 +1,8 @@
 """Seeded histories of real log writers: logrotate, Python's rotating handlers and Log4j's rolling appender.
 
 A writer's `play` is a generator. It yields wherever an ingest may run, and yields `RUN` where one must, because the
-next rotation would delete the newest log that the last run saw, or the one that was being rotated then.
+next rotation would delete a file that could still grow when the last run saw it. Ingest cannot tell a deleted file
+from a successor that starts with the same lines.
 """
 
 import gzip
@@ -46,7 +47,8 @@ class Writer:
         kept = {line for path in self.path.parent.rglob(f"{self.path.stem}*") if self.outruns for line in read(path)}
         for number, lines in enumerate(self.files):
             self._seen |= {number: len(lines)} if not self.outruns or kept.issuperset(lines) else {}
-        self._newest_seen = len(self.files) - 1 - self.path.with_suffix(".log.tmp").exists()
+        unfinished = self.path.with_suffix(".log.tmp").exists() or (len(self.files) > 1 and not self.files[-1])
+        self._newest_seen = len(self.files) - 1 - unfinished
 
     def lines(self):
         rng, events = self.rng, [f"event {next(self._numbers)}" for _ in range(self.rng.choice([1, 1, 2, 5, 14]))]

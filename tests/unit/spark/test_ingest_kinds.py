@@ -113,7 +113,8 @@ def test_a_kind_continues_a_checkpoint_that_had_none(folder, kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_moved_source_is_not_stored_again(folder, kind):
     folder.run({"app.log.1": text(0, 5), "app.log": text(5, 10)}, fileKind=kind)
-    folder.source = shutil.copytree(folder.source, folder.source.with_name("moved"), copy_function=shutil.copy)
+    copy = shutil.copy2 if kind == "deliveries" else shutil.copy  # a delivery with a new path and time is new
+    folder.source = shutil.copytree(folder.source, folder.source.with_name("moved"), copy_function=copy)
     folder.run()
     assert (folder.run(), folder.rows) == ("", rows(0, 10))
 
@@ -303,6 +304,15 @@ def test_a_log_that_equals_a_deleted_one_is_new(folder, logs):
     logs()
     logs({"app.log": "started\n"})
     assert folder.rows == ["started"] * 2
+
+
+def test_a_rotation_that_may_be_a_deleted_one_or_its_successor_is_reported(folder, logs):
+    folder.write({"app.log.1": "ping\n", "app.log": ""}, age=100)
+    logs()
+    folder.write({"app.log.2.gz": gzip.compress(b"ping\nping\n")})
+    (folder.source / "app.log.1").unlink()
+    assert "app.log.2.gz starts with all of the stored app.log.1" in logs()
+    assert folder.rows == ["ping"] * 2
 
 
 def test_lines_between_the_copy_and_the_truncation_are_stored_once(folder, logs):

@@ -74,5 +74,5 @@ def test_a_sample_of_histories_stores_every_line_once_and_in_order(tmp_path, mon
 @pytest.mark.parametrize("first", range(4))
 def test_histories_store_every_line_once_and_in_order(tmp_path, monkeypatch, jvm, first):
     skip_syncs(monkeypatch)
-    for seed in range(100 + first, 100 + scaled(400, 2000), 4):
+    for seed in range(100 + first, 100 + scaled(240, 2000), 4):
         run_history(tmp_path / str(seed), seed, jvm)

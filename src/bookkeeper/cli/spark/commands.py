@@ -102,7 +102,7 @@ def _show_export(report: ExportReport) -> None:
 @grouped
 def export_stream(
     output: Annotated[str, typer.Argument(help="A new directory, or a URI such as s3://bucket/path.")],
-    stream: Annotated[str, typer.Argument(help="Stream to export, or one partition of a topic, such as orders/0.")],
+    stream: Annotated[str, typer.Argument(help="A stream, a topic, or one partition such as orders/0.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
@@ -111,7 +111,7 @@ def export_stream(
     compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
     option: OptionOption = None,
 ) -> None:
-    """Export a stream or a topic partition to verified Parquet files. A typed stream keeps its columns and types."""
+    """Export a stream or a topic to verified Parquet files. Typed rows keep their columns and types."""
     with cli_errors():
         require_packages()
         from ...spark.jobs import export_stream as work

@@ -33,9 +33,8 @@ class Deliveries(Rule):
                 self.unrecognised.append(file)
             elif known.state == FileState.CHANGED:
                 self._found.changed.append(file.name)
-        self._by_relative_path: dict[str, list[str]] = defaultdict(list)
-        for key, each in self._checkpoint.items() if self.unrecognised else ():
-            self._by_relative_path[each.path] += [key] if each.state in STORED_STATES else []
+        stored = (item for item in self._checkpoint.items() if self.unrecognised and item[1].state in STORED_STATES)
+        self._moved = {(each.path, each.modified): [key] for key, each in stored}
 
     def lengths(self, file: SourceFile) -> list[int]:
         return [self._checkpoint[key].length for key in self._history(file)[-PROBES_PER_LINE:]]
@@ -52,9 +51,10 @@ class Deliveries(Rule):
             file, history = survey.file, self._history(survey.file)
             old = self._checkpoint[history[-1]] if history else None
             grown = old is not None and old.digest in survey.resumes and old.state in STORED_STATES
-            equal = history or self._by_relative_path.get(file.path, [])  # the whole source may have been moved
+            equal = history or self._moved.get((file.path, file.modified), [])  # the whole source may have been moved
             if key := next((key for key in equal if self._checkpoint[key].digest == survey.whole.digest), None):
-                self._warn(_AGAIN, file.name) if self._checkpoint[key].modified != file.modified else None
+                if self._checkpoint[key].modified != file.modified:
+                    self._warn(_AGAIN, file.name)
                 self._found.notes[key] = record_of(survey)
             elif survey.active or self._is_unsettled(file, False):
                 self._found.skipped[file.name] = UNSETTLED

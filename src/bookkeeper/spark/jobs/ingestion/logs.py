@@ -39,6 +39,10 @@ _GONE = (
     "missing; keep more rotations, run more often, or add their directory to the source"
 )
 _MAYBE_COPY = "{} starts with all of {} and is stored as the next log; if rotation only copies it, set skipCopies=true"
+_MAYBE_NEXT = (
+    "{} starts with all of the stored {}, and counts as that file; if rotation had deleted that one, these lines are "
+    "missing, so keep more rotations"
+)
 _COPY = "it is a copy of {}"
 _FOREIGN = "it is named like a rotation of {}, but does not come from it; add it to the source to store it"
 
@@ -168,10 +172,15 @@ class Logs(Rule):
         if self._claimed.issuperset(keys):
             return
         surveys = self._surveys_by_log[log]
+        old, free = self._known[keys[-1]], keys[-1] not in self._claimed
         self._take(keys[-1], surveys, self._can_become)
-        limit = next((self._age(each) for each in self.files if self._matched.get(each.name) == keys[-1]), ())
-        for key in reversed(keys[:-1]) if limit else ():
-            self._take(key, reversed(surveys), lambda _, file: self._age(file) < limit)
+        if (newest := next((each for each in self.files if self._matched.get(each.name) == keys[-1]), None)) is None:
+            return
+        rotated = old.name not in (log, log + IN_TRANSIT) and self._source.follows(log)
+        if free and rotated and newest.inode != old.inode and not self._has_fingerprint(old):
+            self._warn(_MAYBE_NEXT, newest.name, old.name)
+        for key in reversed(keys[:-1]):
+            self._take(key, reversed(surveys), lambda _, file: self._age(file) < self._age(newest))
 
     def _is_same_rotation(self, old: FileRecord, file: SourceFile) -> bool:
         """Return whether a file is the rotation `old` after more writes, or after its compression or its move."""
@@ -291,7 +300,8 @@ class Logs(Rule):
         for key in (key for key in self._by_log[log] if key not in self._claimed):
             old = self._known[key]
             self._found.notes[key] = old._replace(state=FileState.REMOVED)
-            if old.name == log and old.lines != [] and not any((old.head or "").startswith(head) for head in copied):
+            live = old.name == log and key == self._by_log[log][-1]
+            if live and old.lines != [] and not any((old.head or "").startswith(head) for head in copied):
                 self._warn(_GONE, log)
 
 
