@@ -247,7 +247,8 @@ def ingest(
     - `checkpoint`: for files, the directory that records what was ingested.
     - `sink_id`, `epoch`: for JDBC, the identity of this write.
     - `payload`: SQL expression for the record. Default: the line for text and JSON, else the row as JSON.
-    - `reading`: reader options, such as `header` or a database's `url`.
+    - `reading`: reader options, such as `header` or a database's `url`. For files, set `fileKind` to `logs`,
+      `deliveries` or `cumulative`.
     - `typed`: store the columns as typed rows. A stream that has a schema always gets typed rows.
     - `schema`: types for some or all columns, such as `"id bigint, price decimal(10,2)"`.
     - `key`, `event_time`: a column or SQL expression for the record's key and event time.

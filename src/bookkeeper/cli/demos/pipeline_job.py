@@ -146,7 +146,7 @@ def drive(uri: str, directory: Path) -> None:
                 format="json",
                 typed=True,
                 schema=LINE_COLUMNS,
-                reading={"maxFilesPerTrigger": str(PARTS_AT_ONCE)},
+                reading={"fileKind": "deliveries", "maxFilesPerTrigger": str(PARTS_AT_ONCE)},
                 commitTimeout="60",
             )
         while not any(query.awaitTermination(POLL_SECONDS) for query in (counting, keeping)):
