@@ -234,16 +234,6 @@ class Seal:
     synced: int
 
 
-def padding(position: int, alignment: int) -> bytes:
-    """Encode Java's plain padding record, which aligns a batch that ends at `position`. Empty if already aligned."""
-    rest = -position % alignment
-    if rest == 0:
-        return b""
-    if rest < _PADDING.size:
-        rest += alignment
-    return _PADDING.pack(PADDING, rest - _PADDING.size).ljust(rest, b"\0")
-
-
 def sealed_padding(
     pieces: Sequence[bytes], journal_id: int, start: int, count: int, synced: int, alignment: int
 ) -> bytes:

@@ -18,7 +18,6 @@ from bookkeeper.bookie.journal.format import (
     explicit_lac_record,
     fence_record,
     ledger_key_record,
-    padding,
     sealed_padding,
 )
 from bookkeeper.errors import CorruptStorageError
@@ -48,10 +47,10 @@ def test_records_and_padding_match_the_test_vector() -> None:
     first = ledger_key_record(7, KEY) + entry_prefix(len(E0)) + E0
     second = fence_record(7) + explicit_lac_record(7, LAC)
     data = java_journal.header(6) + first
-    data += padding(len(data), 512)
+    data += java_journal.padding(len(data), 512)
     assert len(data) == 1024
     data += second
-    data += padding(len(data), 512)
+    data += java_journal.padding(len(data), 512)
     assert data == vector_file()
 
 
@@ -68,15 +67,10 @@ def test_records_and_padding_match_the_test_vector() -> None:
 )
 def test_padding_edge_cases(position: int, size: int, head: str) -> None:
     """R2."""
-    data = padding(position, 512)
+    data = java_journal.padding(position, 512)
     assert len(data) == size
     assert data[:8].hex() == head
     assert not any(data[8:])
-
-
-@given(position=st.integers(0, 100_000), alignment=st.sampled_from([512, 1024, 4096]))
-def test_padding_is_what_java_writes(position: int, alignment: int) -> None:
-    assert padding(position, alignment) == java_journal.padding(position, alignment)
 
 
 @given(st.binary(max_size=3000), st.integers(1, 100), st.integers(0, 2**40), st.sampled_from([512, 4096]))
