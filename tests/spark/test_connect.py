@@ -23,6 +23,8 @@ from .test_ingest_exact import (  # noqa: F401
     test_typed_rows_from_csv_to_parquet,
 )
 from .test_page import blocks
+from .test_to_table import pipeline as pipeline
+from .test_to_table import test_tasks_fetch_schemas_and_report_bad_records  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not HAS_ADMISSION_CONTROL, reason="readStream needs Spark 4.2")]
 

@@ -1,11 +1,15 @@
 """The job `to_table` with real Spark tasks, and the manual's examples. tests/tables has the rest, without Spark."""
 
 import json
+import os
 import re
 import shlex
+import subprocess
+import sys
 from decimal import Decimal
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 from typer.testing import CliRunner
 
@@ -13,10 +17,12 @@ import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.cli.app import app
 from bookkeeper.spark.errors import JobError, OptionError
+from tests.support.s3 import BUCKET
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import Pipeline, rows
 
 from .support import spark_command
+from .test_s3 import s3 as s3
 
 PAGE = (Path(__file__).parents[2] / "docs" / "tables.md").read_text()
 
@@ -32,7 +38,8 @@ def test_the_manuals_examples(spark, cluster, pipeline, tmp_path):
     page = PAGE.replace("/data/", f"{tmp_path}/")
     text, append, job = re.search(r"printf '(.*)' \| bookkeeper (.*)\nbookkeeper (.*)", page).groups()
     env = {"BOOKKEEPER_URI": cluster.uri, "BOOKKEEPER_NAMESPACE": pipeline.uri}
-    assert CliRunner().invoke(app, shlex.split(append), text.encode().decode("unicode_escape"), env).exit_code == 0
+    lines = text.encode().decode("unicode_escape").encode()
+    subprocess.run([sys.executable, "-m", "bookkeeper", *append.split()], input=lines, env=os.environ | env, check=True)
     result = CliRunner().invoke(app, shlex.split(job), env=env)
     assert result.stdout.startswith("3 records stored, 0 behind; 1 batch"), result.output
     assert "the column price (double) was added" in result.stderr
@@ -69,3 +76,14 @@ def test_the_command_logs_in_to_the_registry_and_prints_json(cluster, pipeline):
         words += ["--registry", registry.url, "--registry-login", "ann:secret", "--registry-option", "timeout=60"]
         status, output, errors = spark_command(*words, uri=cluster.uri)
     assert (status, json.loads(output)["records"], pipeline.rows("value")) == (0, 1, [(1,)]), errors
+
+
+@pytest.mark.long
+def test_a_delta_table_on_s3_with_the_sessions_settings(pipeline, s3):
+    pipeline.table = f"s3a://{BUCKET}/table"
+    for records in [("a", {"n": 1}), ("b", {"n": 2})], [("a", None), ("b", {"n": 2.5}), ("c", b"?")]:
+        pipeline.send(*records)
+        report = pipeline.run(mode="latest", history=0, dead_letters=f"s3://{BUCKET}/letters")
+    assert (report.records, report.files) == (3, 1)
+    assert pq.read_table(f"{BUCKET}/table/data", filesystem=s3)["n"].to_pylist() == [2.5]
+    assert pq.read_table(f"{BUCKET}/letters/data", filesystem=s3)["value"].to_pylist() == [b"?"]

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy
-from bookkeeper.spark.errors import StreamLossError
+from bookkeeper.spark.errors import JobError, StreamLossError
 from bookkeeper.spark.jobs.tables import batches, layout, table
 from bookkeeper.spark.jobs.tables.delta import DeltaFormat
 from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat, _Folder
@@ -92,6 +92,28 @@ def test_a_second_job_on_the_same_table_doubles_nothing(pipeline, monkeypatch, c
     assert pipeline.run(retry_timeout=600).records == 0
     assert pipeline.rows("n") == [(0,), (1,)]
     assert "retrying" in caplog.text
+
+
+def test_repeated_failures_leave_the_files_of_only_one_attempt(pipeline, monkeypatch):
+    pipeline.send_values({"n": 1}, b"bad")
+    write = Writing.__call__
+
+    def disk_full(*arguments):
+        write(*arguments)
+        raise OSError("no space left")
+
+    monkeypatch.setattr(Writing, "__call__", disk_full)
+    for _ in range(3):
+        with pytest.raises(JobError, match="no space left"):
+            pipeline.run(dead_letters=pipeline.letters)
+    assert sorted(path.suffix for path in pipeline.table.rglob("bk-*") if path.suffix != ".avro") == [
+        ".arrow",
+        ".letters",
+        ".parquet",
+    ]
+    monkeypatch.undo()
+    pipeline.run(mode="latest", dead_letters=pipeline.letters)
+    assert (pipeline.rows("n"), len(pipeline.causes())) == ([(1,)], 1)
 
 
 def test_a_key_that_was_deleted_in_a_new_partition_does_not_come_back(pipeline, namespace):

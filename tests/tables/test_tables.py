@@ -173,7 +173,7 @@ def test_a_following_job_takes_new_records_and_partitions_until_stopped(delta, n
 
     def on_progress(report):
         if report.batches and not sent:
-            namespace.topics.alter(delta.topic, partitions=3)
+            namespace.topics.alter(delta.topic, partitions=4)
             sent.append(delta.send_values({"n": 1}, partition=2))
         if report.records:
             stop.set()

@@ -79,7 +79,7 @@ class BatchWriter:
         if latest:
             units = self._buckets(staged, [file for file in files if file not in moved], buckets, is_widened(old, row))
             # Only after reading to the end is it certain that no older record of a deleted key is still to come.
-            horizon = int((batch.planned - TOMBSTONE_SECONDS) * 1000) if batch.complete else -1
+            horizon = -1 if batch.complete_as_of is None else int((batch.complete_as_of - TOMBSTONE_SECONDS) * 1000)
             written = table.write(self.run, version, row, units, horizon)
             table.commit(version, row, state, written, [*moved, *(file for unit in units for file in unit.replaced)])
         else:

@@ -9,7 +9,7 @@ import hashlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -18,7 +18,7 @@ from pyarrow import fs
 from pyspark.sql import SparkSession
 
 from ....errors import BookieRequestError, BookKeeperError
-from ....streams.internal import DLSN, DataType, arrow_type, struct_of
+from ....streams.internal import DataType, arrow_type, struct_of
 from ...errors import JobError, OptionError, ReplicasUnavailableError, StreamLossError, is_outage
 from ...files import locate, reach
 from ...session import namespace_session
@@ -31,7 +31,7 @@ from .decoding import DEAD_LETTER
 from .formats import CommitConflictError, TableFormat
 from .plan import LATEST, TablePlan, TableReport
 from .registry import Registry, RegistryUnavailableError
-from .source import Source, read_options
+from .source import End, Source, read_options
 from .table import Table
 
 log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class _Job:
         self._plan, self._on_progress, self._stop = plan, on_progress, stop
         self._started, self._next_cleaning = time.monotonic(), 0.0
         self._report = TableReport()
-        self._end: Mapping[str, DLSN] | None = None
+        self._end: End | None = None
         """Where a job that runs once stops."""
         self._failing_since: float | None = None
         self._reads = read_options(plan)
@@ -108,16 +108,15 @@ class _Job:
                     break
         return replace(self._report, seconds=time.monotonic() - self._started)
 
-    def _run_batches(self, open_source: Callable[[str | None], Source]) -> None:
+    def _run_batches(self, open_source: Callable[..., Source]) -> None:
         if self._end is None:  # also fails for a missing source, before a table is created
-            self._end = open_source(None).fix_end(None)
+            self._end = open_source().end()
         for table in filter(None, (self._table, self._letters)):
             table.load()
+            table.discard_attempts()
         self._writer.columns()
         subscriber = self._reads.source_id or self._table.state.subscriber or _subscriber(self._table.format.location)
-        source = open_source(subscriber)
-        if not self._plan.follow:
-            source.fix_end(self._end)
+        source = open_source(subscriber, None if self._plan.follow else self._end)
         self._report = replace(self._report, subscriber=subscriber)
         while True:
             started = time.monotonic()
@@ -152,7 +151,7 @@ class _Job:
             source.release(reached)
             self._writer.finish()
         self._update(lag=source.lag(reached))
-        return batch is not None and not batch.complete
+        return batch is not None and batch.complete_as_of is None
 
     def _update(self, *, lag: int) -> None:
         seconds = time.monotonic() - self._started

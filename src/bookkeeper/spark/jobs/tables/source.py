@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from .... import Namespace, StreamSchema
 from ....streams.internal import DLSN, is_topic_name
@@ -14,6 +14,7 @@ from ...streaming.changes import report_loss
 from ...streaming.lag import records_behind
 from ...streaming.offsets import Offset
 from ...streaming.partitions import Partition
+from ...streaming.starting import LATEST, RequestedOffsets
 from ...streaming.stream_options import StreamOptions
 from ...streaming.stream_planner import StreamPlanner
 from .decoding import READ_COLUMNS
@@ -43,26 +44,36 @@ class Batch:
     end: Offset
     partitions: list[Partition]
     schemas: Mapping[str, StreamSchema | None]
-    planned: float
-    """When it was planned, in epoch seconds."""
-    complete: bool
-    """Whether it ends where the source ended when it was planned."""
+    complete_as_of: float | None
+    """If the batch reaches the end of the source: the time at which that was the end, in epoch seconds."""
+
+
+class End(NamedTuple):
+    """Where a source ended at some time, in epoch seconds."""
+
+    positions: Mapping[str, DLSN]
+    time: float
 
 
 class Source:
-    """The topic or stream that a job reads, under the name of a subscriber."""
+    """The topic or stream that a job reads, under the name of a subscriber. With `end`, batches stop there."""
 
-    def __init__(self, connected: Connected[Namespace], options: StreamOptions, subscriber: str | None) -> None:
+    def __init__(
+        self,
+        connected: Connected[Namespace],
+        options: StreamOptions,
+        subscriber: str | None = None,
+        end: End | None = None,
+    ) -> None:
         self._run, self._namespace = connected.run, connected.client
         self._options = replace(options, source_id=subscriber)
         self._planner = StreamPlanner(connected.client, self._options)
+        self._planner.target, self._end = None if end is None else end.positions, end
 
-    def fix_end(self, end: Mapping[str, DLSN] | None) -> Mapping[str, DLSN] | None:
-        """Make batches stop at `end`, or else at the present end of the source. Returns that."""
-        self._planner.target = end
-        if end is None:
-            self._run(self._planner.fix_target())
-        return self._planner.target
+    def end(self) -> End:
+        """Return the present end of the source. Raises if it does not exist."""
+        now = time.time()
+        return End(self._run(self._planner.positions(RequestedOffsets(LATEST))), now)
 
     def initial_offset(self) -> Offset:
         return self._run(self._planner.initial_offset())
@@ -79,7 +90,9 @@ class Source:
                 report_loss(self._options, name, "the first records of this new partition were deleted unread")
         # Looked up after the plan, so that the schemas have the version of every planned row.
         schemas = {name: self._run(self._namespace.schema(name)) for name in end.positions}
-        return Batch(end, partitions, schemas, now, end.positions == self._available().positions)
+        last = self._end or End(self._available().positions, now)
+        complete = all(end.positions.get(name, at) >= at for name, at in last.positions.items())
+        return Batch(end, partitions, schemas, last.time if complete else None)
 
     def _available(self) -> Offset:
         return self._run(self._planner.available_offset())

@@ -23,7 +23,7 @@ from ...files import make_directory, make_durable, open_files
 from .columns import is_widened
 from .formats import Commit, TableFormat
 from .layout import TableFile, packed, small_file_groups, version_of
-from .tasks import DATA, STAGING, TOMBSTONES, Piece, Rewrite, Writing
+from .tasks import DATA, ROWS, STAGING, TOMBSTONES, Piece, Rewrite, Writing
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -90,6 +90,8 @@ class Table:
             self.state = self._read_state(table.version)
         except FileNotFoundError:
             raise JobError(f"the table {table.location} lacks {STATES}; restore that, or use a new table") from None
+        if not (table.files or self.state.offset):  # only failed attempts so far
+            self.state = replace(self.state, job=self._job)
         for name, value in self._job.items():
             if (stored := self.state.job.get(name)) != value:
                 raise OptionError(f"the table {table.location} has {name}={stored}, not {value}; use a new table")
@@ -142,13 +144,26 @@ class Table:
             replaced = [file for group in groups for file in group]
             self.commit(version, row, self.state, written, replaced, changes_data=False)
 
+    def discard_attempts(self) -> None:
+        """Delete the files of failed attempts, so that repeated failures do not fill the storage.
+
+        They could belong to a second job. That only retries if its staged rows vanish, but it could commit the other
+        files. So an empty commit first makes that impossible.
+        """
+        self._delete([file.path for file in self._list(STAGING) if file.extension == ROWS])
+        versions = [version_of(file.path) or 0 for folder in (STAGING, DATA) for file in self._list(folder)]
+        if (newest := max(versions, default=0)) > (self.format.version or 0):
+            self.commit(max(newest + 1, self.next_version()), self.format.row, self.state, [], [], changes_data=False)
+            self.drop_staged()
+            self.clean()
+
     def drop_staged(self) -> None:
         """Delete the temporary files of past batches."""
         self._delete_unused(STAGING, {file.path for file in self.state.dead_letters})
         self._delete_unused(TOMBSTONES, {file.path for file in self.state.tombstones})
 
     def clean(self) -> None:
-        """Delete the files of failed attempts, and those that were replaced longer ago than the history lasts."""
+        """Delete unused data files, except those that were replaced within the history."""
         used, expired = self.format.clean() | {file.path for file in self.format.files}, []
         for file in self._list(STATES):
             if not (name := file.base_name.removesuffix(".json")).isdecimal():

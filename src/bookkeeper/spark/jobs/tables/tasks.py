@@ -31,6 +31,8 @@ from .registry import Registry
 
 DATA, STAGING, TOMBSTONES = "data", "_bookkeeper/staging", "_bookkeeper/tombstones"
 """Folders within a table. Both formats ignore those that start with an underscore."""
+ROWS = "arrow"
+"""The suffix of staged rows. Unlike staged dead letters, they are never needed after a commit."""
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
 _TOMBSTONE = schema_of(struct_of((name, RECORD_COLUMNS[name]) for name in (KEY, PARTITION, OFFSET, TXID, DELETED)))
 
@@ -84,7 +86,7 @@ class Staging:
             for records in read_streams(self.reads, unit):
                 decoder.add(records)
         dead = sum(map(len, decoder.dead_letters))
-        letters = self._write(decoder.dead_letters, schema_of(DEAD_LETTER))
+        letters = self._write(decoder.dead_letters, schema_of(DEAD_LETTER), "letters")
         file, buckets = self._stage(decoder.rows, _with_record_columns(decoder.columns.row))
         if letters is not None:  # they are delivered after the commit, perhaps by the next run
             files, root = open_files(self.location)
@@ -106,11 +108,11 @@ class Staging:
             start += count
         return self._write(batches, schema), buckets
 
-    def _write(self, batches: Sequence[pa.RecordBatch], schema: pa.Schema) -> TableFile | None:
+    def _write(self, batches: Sequence[pa.RecordBatch], schema: pa.Schema, suffix: str = ROWS) -> TableFile | None:
         if not batches:
             return None
         files, root = open_files(self.location)
-        path = f"{STAGING}/{new_name(self.version)}.arrow"
+        path = f"{STAGING}/{new_name(self.version)}.{suffix}"
         with files.open_output_stream(f"{root}/{path}") as sink:
             with pa.ipc.new_file(sink, schema) as writer:
                 for batch in batches:
