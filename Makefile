@@ -349,6 +349,7 @@ else
 endif
 	$(BIN)/python -m bench.connector.filter_cpu
 	$(BIN)/python -m bench.connector.topic_cpu
+	$(BIN)/python -m bench.connector.table_cpu
 
 .PHONY: bench-ingest
 bench-ingest: java setup ### time and worker memory of ingest at 100 MB and 1 GB (8 GB of disk; JDK)

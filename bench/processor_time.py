@@ -72,13 +72,15 @@ class Sampler:
     def _poll(self) -> None:
         running = {int(name) for name in os.listdir("/proc") if name.isdigit()}
         self._unrelated &= running
-        for pid in sorted(running - self._unrelated):
+        found = {}
+        for pid in running - self._unrelated:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                fields = _fields(pid)
-                if pid in self.used or int(fields[1]) in self.used:
-                    self.used[pid] = (int(fields[11]) + int(fields[12])) / HZ
-                else:
-                    self._unrelated.add(pid)
+                found[pid] = _fields(pid)
+        for pid, fields in sorted(found.items(), key=lambda each: (int(each[1][19]), each[0])):  # parents start first
+            if pid in self.used or int(fields[1]) in self.used:
+                self.used[pid] = (int(fields[11]) + int(fields[12])) / HZ
+            else:
+                self._unrelated.add(pid)
 
     def _run(self) -> None:
         while not self._stop.wait(self.INTERVAL):

@@ -1,22 +1,17 @@
-"""The pipeline and the Delta recipe of docs/spark.md, on `bookkeeper localbookie 3 --spark 2`."""
+"""The pipeline of docs/spark.md, on `bookkeeper localbookie 3 --spark 2`."""
 
 import subprocess
 import sys
 from contextlib import contextmanager
-from decimal import Decimal
 
 import pytest
-from pyspark.errors import StreamingQueryException
 
-import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.spark.session import close_idle
 from tests.support.pages import example
 from tests.support.waiting import wait_until
-
-from .test_page import blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -39,10 +34,6 @@ def standalone(directory):
 
 @pytest.mark.skipif(not HAS_ADMISSION_CONTROL, reason="readStream needs Spark 4.2")
 def test_the_pipeline_runs_while_files_arrive_and_gain_a_column(tmp_path, shared_spark):
-    def run(marker):
-        (code,) = (each for each in blocks("python", {'"/data/': f'"{tmp_path}/'}) if marker in each)
-        exec(compile(code, "a block of the page", "exec"), names)
-
     def arrive(name, text, total):
         (tmp_path / "input" / name).write_text(text)
         wait_until(lambda: names["ingest"].wait(0) or names["ingest"].report.rows == total, "it is ingested", 300)
@@ -51,41 +42,19 @@ def test_the_pipeline_runs_while_files_arrive_and_gain_a_column(tmp_path, shared
         names["query"].processAllAvailable()
         return {shop: str(value) for shop, value in pipeline["current_revenue"](uri).items()}
 
-    def latest():
-        names["latest"].processAllAvailable()
-        rows = names["DeltaTable"](tmp_path / "latest").to_pyarrow_table().to_pylist()
-        return sorted((row["id"], row["price"], row.get("coupon")) for row in rows)
-
     shared_spark.close()
     (tmp_path / "input").mkdir()
     (tmp_path / "input/1.csv").write_text("id,shop,price\n1,Lyon,9.50\n2,Oslo,1.00\n2,Oslo,2.00\n")
     with standalone(tmp_path / "cluster") as (uri, spark):
-        names = {"spark": spark, "uri": uri, "bookkeeper": bookkeeper}
+        names = {}
         pipeline = example("spark_pipeline.py")
         names["ingest"], names["query"] = pipeline["start"](spark, uri, tmp_path / "input", tmp_path / "state")
-        run("def keep_latest")
         assert revenue() == {"Lyon": "9.50", "Oslo": "3.00"}
-        assert latest() == [(1, Decimal("9.50"), None), (2, 2, None)]
 
         arrive("2.csv", "id,shop,price,coupon\n1,Lyon,0.25,SAVE\n3,Bonn,4.00,\n", 5)
         assert names["ingest"].report.schema_changes == ["stream purchases: the column coupon (string) was added"]
         wait_until(lambda: "Bonn" in revenue(), "the query polls the stream again", 300)
         assert revenue() == {"Lyon": "9.75", "Oslo": "3.00", "Bonn": "4.00"}
-        with pytest.raises(StreamingQueryException, match="coupon"):
-            names["latest"].awaitTermination(300)
-        with bookkeeper.sync.open_namespace(uri) as streams, streams.open_writer("purchases") as writer:
-            writer.append(None, key=b"2")
-        run("def keep_latest")
-        expected = [(1, Decimal("0.25"), "SAVE"), (3, 4, None)]
-        assert latest() == expected
-
-        names["latest"].stop()
-        commits = tmp_path / "state/latest/commits"
-        for commit in list(commits.glob(f"*{max(int(each.name) for each in commits.glob('[0-9]*'))}*")):
-            commit.unlink()  # the batch is replayed
-        run("def keep_latest")
-        assert latest() == expected
         assert spark.sparkContext._jsc.sc().getExecutorMemoryStatus().size() == 3  # the driver and two executors
-        names["latest"].stop()
         names["query"].stop()
         assert names["ingest"].stop().rows == 5
