@@ -4,8 +4,8 @@ A Python worker runs many tasks in turn, and connecting costs more than a small 
 per URI and configuration, and closes it after an idle minute. Workers are forked, so a client is created on first use
 and belongs to the process that created it.
 
-The first connection also tunes a worker's memory. The allocator keeps freed buffers for reuse, and the objects loaded
-so far are frozen, because Spark runs a full garbage collection after each task.
+The first connection also tunes a worker's memory. The allocator keeps freed buffers for reuse, and the objects of
+imported modules are frozen, because Spark runs a full garbage collection after each task.
 """
 
 from __future__ import annotations
@@ -37,6 +37,9 @@ class Client(Protocol):
 C = TypeVar("C", bound=Client)
 
 IDLE_SECONDS = 60.0
+
+FREEZE_AFTER_MODULES = 100
+"""The number of newly imported modules after which a worker freezes its objects again. PyArrow imports pandas late."""
 
 
 class Connected(Generic[C]):
@@ -116,7 +119,7 @@ class _Cache:
         self._owner = os.getpid()
         self._lock = threading.Lock()
         self._sessions: dict[tuple[object, ...], _CachedSession] = {}
-        self._to_freeze = _is_of_spark()
+        self._frozen_modules = 0
 
     @contextmanager
     def lease(self, key: tuple[object, ...], make: Callable[[], Connected[C]]) -> Iterator[Connected[C]]:
@@ -126,12 +129,12 @@ class _Cache:
             cached = self._sessions.get(key)
             if cached is None:
                 cached = self._sessions[key] = _CachedSession(make())
-                self._freeze()
             else:
                 cached.users += 1
                 if cached.timer is not None:
                     cached.timer.cancel()
                     cached.timer = None
+            self.freeze()
         try:
             yield cached.session
         finally:
@@ -142,10 +145,10 @@ class _Cache:
                     cached.timer.daemon = True
                     cached.timer.start()
 
-    def _freeze(self) -> None:
-        """Speed up garbage collection by freezing existing objects. Runs once, as frozen cycles are never freed."""
-        if self._to_freeze:
-            self._to_freeze = False
+    def freeze(self) -> None:
+        """Speed up garbage collection by freezing existing objects. Runs rarely, as frozen cycles are never freed."""
+        if len(sys.modules) >= self._frozen_modules + FREEZE_AFTER_MODULES and _is_of_spark():
+            self._frozen_modules = len(sys.modules)
             RealRuntime().freeze_memory()
 
     def _expire(self, key: tuple[object, ...], cached: _CachedSession) -> None:
@@ -209,6 +212,11 @@ def namespace_session(
 
     with _CACHE.lease((where, timeout, config.model_dump_json(), replication), opened) as leased:
         yield leased
+
+
+def freeze_imports() -> None:
+    """Speed up the garbage collections of a Spark worker that runs for every micro-batch, but never connects."""
+    _CACHE.freeze()
 
 
 def close_idle() -> None:

@@ -116,8 +116,10 @@ class BookKeeperDataSource(DataSource):
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:  # noqa: N802
         """Return the writer for `writeStream`."""
+        from .session import freeze_imports
         from .writing.writers import QueryWriter, plan
 
+        freeze_imports()
         with plain_errors():
             options = SinkOptions.parse(self.options, streaming=True)
             return QueryWriter(options, plan(options, schema, overwrite), overwrite)

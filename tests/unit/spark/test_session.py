@@ -27,7 +27,7 @@ class Silent:
 def test_only_spark_workers_freeze_loaded_objects(
     monkeypatch: pytest.MonkeyPatch, started_as: str | None, times: int
 ) -> None:
-    """A user's program is left alone, and a second freeze would leak closed clients."""
+    """A user's program is left alone, and a freeze for each connection would leak closed clients."""
     frozen: list[RealRuntime] = []
     monkeypatch.setattr(RealRuntime, "freeze_memory", lambda self: frozen.append(self))
     spec = started_as and ModuleSpec(started_as, None)
@@ -36,6 +36,11 @@ def test_only_spark_workers_freeze_loaded_objects(
     for key in ("a", "b", "a"):
         with kept.lease((key,), Silent):
             assert len(frozen) == times
+    for number in range(session.FREEZE_AFTER_MODULES):
+        monkeypatch.setitem(sys.modules, f"imported_later_{number}", session)
+    for _ in range(2):
+        with kept.lease(("a",), Silent):
+            assert len(frozen) == 2 * times
     kept.close()
 
 

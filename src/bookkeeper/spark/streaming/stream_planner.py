@@ -12,6 +12,7 @@ from itertools import groupby
 
 from ... import EARLIEST, Namespace, Record, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
+from ...metadata.walking import gather_bounded
 from ...streams.internal import (
     DLSN,
     END,
@@ -29,7 +30,7 @@ from ...streams.internal import (
 from ..archive.ranges import ArchivedRange, pack_archived
 from ..bounds import ALL
 from ..errors import OptionError
-from ..planning import EntryRange, cut, default_tasks, partitioned, snapshot_by_id
+from ..planning import AT_ONCE, EntryRange, cut, default_tasks, partitioned, snapshot_by_id
 from .admission import Limits
 from .changes import SourceChanges, report_loss
 from .discovery import selected_streams, wait_until_created
@@ -185,19 +186,22 @@ class StreamPlanner(Planner):
         """Return the position at which reading resumes in each stream in `positions`, after reloading its metadata. If
         the query's current offset (`reached`) is given, also report streams overwritten since that offset.
         If `ends` is given, later segments need not be loaded."""
-        starts = {}
-        for name, position in positions.items():
+
+        async def resume(name: str) -> DLSN | None:
+            position = positions[name]
             try:
                 until = END if ends is None else ends[name]
                 stream = await self._load(name, partial(RangePlanner.load, since=position, until=until))
             except StreamNotFoundError as error:
                 report_loss(self._options, name, f"it no longer exists: {error}")
-                if not self._options.discovers:  # else the loss is accepted, and the query forgets the stream
-                    starts[name] = position
-                continue
+                return None if self._options.discovers else position  # None makes the query forget the stream
             if reached is not None:
                 await self._changes.check_overwrite(reached, name, stream)
-            starts[name] = await stream.resume(position)
+            return await stream.resume(position)
+
+        # Polled in turn, the partitions of a topic would show one producer's batch in two micro-batches.
+        resumed = zip(positions, await gather_bounded(resume, positions, AT_ONCE), strict=True)
+        starts = {name: position for name, position in resumed if position is not None}
         self._streams = {name: stream for name, stream in self._streams.items() if name in starts}
         self._next_recovery = {name: time for name, time in self._next_recovery.items() if name in starts}
         self._resumed = starts

@@ -31,6 +31,7 @@ from ... import (
     WritePolicy,
 )
 from ...errors import BookKeeperError, StreamNotFoundError
+from ...metadata.walking import gather_bounded
 from ...runtime.tasks import TaskScope
 from ...streams.internal import END_TXID, DataType, Marker, PublishState, run_path, sink_path, stream_name
 from ..errors import OptionError
@@ -47,6 +48,9 @@ ENTRY_BYTES = 480 << 10
 
 MIN_ENTRY_BYTES = 32 << 10
 """The least entry size when a topic's many partitions share the write buffers of `maxLedgersPerTask` streams."""
+
+CONCURRENT_PARTITIONS = 32
+"""The number of a topic's partitions that a task writes concurrently, which halves the cost of a small batch."""
 
 BEAT_SECONDS = 600.0
 """The interval between the heartbeats that keep a batch's unpublished segments from expiring."""
@@ -170,6 +174,7 @@ class TaskWriter:
         self._beat_seconds = beat_seconds
         self._tasks = TaskScope(namespace.client.context.runtime, "task of a write")
         self._staging: Staging | None = None
+        self._joining = asyncio.Lock()
         self._lost: StagingLostError | None = None
         self._framing = RecordEncoder(namespace)
         self._open: dict[str, StagedSegment] = {}
@@ -194,14 +199,21 @@ class TaskWriter:
         """
         if self._lost is not None:
             raise self._lost
+        streams = {stream for stream, _ in rows}
+        if len(streams) == len(rows) > 1 and all(stream in self._partitions for stream in streams):
+            await gather_bounded(lambda pair: self._add(*pair), rows, CONCURRENT_PARTITIONS)
+            return
         for stream, records in rows:
-            payloads, txids = await self._framing.records(stream, records)
-            if payloads and self._batch.counted:
-                self._sums[stream_name(stream)] += row_sum(payloads, txids)
-                self._counts[stream_name(stream)] += len(payloads)
-            if payloads and not self.skips:
-                large = await allows_large(self._namespace, topic_of(records), payloads)
-                await self._append(stream, payloads, txids, large)
+            await self._add(stream, records)
+
+    async def _add(self, stream: str, records: Records) -> None:
+        payloads, txids = await self._framing.records(stream, records)
+        if payloads and self._batch.counted:
+            self._sums[stream_name(stream)] += row_sum(payloads, txids)
+            self._counts[stream_name(stream)] += len(payloads)
+        if payloads and not self.skips:
+            large = await allows_large(self._namespace, topic_of(records), payloads)
+            await self._append(stream, payloads, txids, large)
 
     async def finish(self, partition: int) -> TaskResult:
         """Close the task's ledgers, and return its commit message for the driver. Raises the same errors as `add`."""
@@ -255,9 +267,10 @@ class TaskWriter:
                 "repartition('stream')"
             )
         await refuse_missing(self._namespace, stream, create=self._create)
-        if self._staging is None:
-            batch = self._batch
-            self._staging = await self._namespace.stage(batch.sink, batch.epoch, query=batch.query, run=batch.run)
+        async with self._joining:
+            if self._staging is None:
+                batch = self._batch
+                self._staging = await self._namespace.stage(batch.sink, batch.epoch, query=batch.query, run=batch.run)
         return await self._staging.open_segment(stream, policy)
 
     async def _keep_alive(self) -> None:
