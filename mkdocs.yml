@@ -64,6 +64,7 @@ nav:
       - docs/spark.md
       - docs/spark-options.md
       - docs/spark-jobs.md
+      - docs/tables.md
   - Running a cluster:
       - docs/operations.md
       - docs/administration.md

@@ -12,7 +12,9 @@ from urllib.parse import quote
 
 import pytest
 
+from bookkeeper.testing import EmbeddedCluster
 from tests.support.pages import check_quick_start
+from tests.support.tables import FORMATS, rows
 
 from .process import ROOT, run
 
@@ -135,6 +137,21 @@ def test_lowest_declared_versions(wheel, tmp_path):
     environment.install(f"{wheel}[spark]", *(each.replace(">=", "==") for each in declared if ">=" in each))
     environment.check_commands()
     environment.check_tests(*LIBRARY_TESTS)
+
+
+def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
+    """The table formats' libraries have their lowest declared versions."""
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    lowest = [each.replace(">=", "==") for each in (*extras["delta"], *extras["iceberg"]) if ">=" in each]
+    environment = Environment(tmp_path)
+    environment.install(f"{wheel}[delta,iceberg]", *lowest)
+    command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
+    source.write_text('{"id": 1}\n{"id": 2, "paid": true}\n')
+    with EmbeddedCluster(3) as cluster:
+        run(command, "stream", "append", "orders", source, "--create", cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+        for name in FORMATS:
+            run(command, "spark", "to-table", "orders", name, "-f", name, cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+            assert rows(tmp_path / name, "id, paid") == [(1, None), (2, True)]
 
 
 def test_newest_python(tmp_path):

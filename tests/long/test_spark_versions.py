@@ -7,7 +7,7 @@ import pytest
 
 from .process import run
 
-SUITES = ("typed", "read", "tables", "ingest", "ingest_exact", "s3", "offload", "jobs", "scrub")
+SUITES = ("typed", "read", "tables", "ingest", "ingest_exact", "s3", "offload", "jobs", "scrub", "to_table")
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ FILES_ONLY = {
         "check-db-ledgers-index",
     )
 }
-SPARK_FIRST = {"spark export-stream", "spark ingest", "spark mend", "spark rebuild"}
+SPARK_FIRST = {"spark export-stream", "spark ingest", "spark mend", "spark rebuild", "spark to-table"}
 """These start Spark before they connect."""
 
 ARGUMENTS = {
@@ -49,6 +49,7 @@ ARGUMENTS = {
     "stream truncate": "s 1/0/0",
     "spark offload": "archive s -N distributedlog-memory://file/streams",
     "spark export-stream": "out s -N distributedlog-memory://file/streams",
+    "spark to-table": "s table -N distributedlog-memory://file/streams",
     "spark ingest": "in s --checkpoint c -N distributedlog-memory://file/streams",
 }
 
