@@ -123,7 +123,9 @@ class Race:
     async def run(self):
         await self.k.create(partitions=len(PARTITIONS))
         for partition in PARTITIONS:
-            await self.k.send(*[b"x"] * RECORDS, partition=partition)
+            while (offset := await self.k.send(*[b"x"] * RECORDS, partition=partition)) == "UNKNOWN_TOPIC_OR_PARTITION":
+                await asyncio.sleep(0.1)  # the leader has not seen the new topic yet
+            assert offset == 0
         await self.read(0)
         actors = asyncio.gather(*map(self.consume, PARTITIONS), self.administer(), self.restart_brokers())
         await asyncio.wait([actors], timeout=SECONDS)
