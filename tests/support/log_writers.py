@@ -50,6 +50,9 @@ class Writer:
         unfinished = self.path.with_suffix(".log.tmp").exists() or (len(self.files) > 1 and not self.files[-1])
         self._newest_seen = len(self.files) - 1 - unfinished
 
+    def is_held_back(self, notices):
+        return False
+
     def lines(self):
         rng, events = self.rng, [f"event {next(self._numbers)}" for _ in range(self.rng.choice([1, 1, 2, 5, 14]))]
         return {
@@ -124,8 +127,14 @@ class Logrotate(Writer):
                 yield from self._rotate(hour)
                 yield
             yield from self._write_some()
+            self._write(["stopping"] if self.mode == "renamecopy" else [])
         finally:
             self._file.close()
+
+    def is_held_back(self, notices):
+        """Return whether the report names a rotation that waits for its log's next line. `renamecopy` makes its copy
+        after the next log has started, so with equal lines it looks like `copytruncate` before the truncation."""
+        return self.mode == "renamecopy" and not self._file.closed and f"it is a copy of {self.path.name}" in notices
 
     def _open(self):
         self._file = self.path.open("ab" if self._appends else "wb", buffering=0)

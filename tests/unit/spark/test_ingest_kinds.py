@@ -315,6 +315,14 @@ def test_a_rotation_that_may_be_a_deleted_one_or_its_successor_is_reported(folde
     assert folder.rows == ["ping"] * 2
 
 
+def test_a_rotation_that_equals_its_untouched_log_waits_for_the_next_line(folder, logs):
+    folder.write({"app.log": "started\n"}, age=100)
+    folder.write({"app.log.1": "started\n"}, age=50)
+    assert ("app.log.1: it is a copy of app.log" in logs(), folder.rows) == (True, ["started"])
+    logs({"app.log": "started\nevent\n"})
+    assert folder.rows == ["started", "started", "event"]
+
+
 def test_lines_between_the_copy_and_the_truncation_are_stored_once(folder, logs):
     folder.write({"app.log": text(0, 200)}, age=100)
     logs()

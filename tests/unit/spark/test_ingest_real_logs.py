@@ -46,7 +46,8 @@ def run_history(root, seed, jvm):
             writer.ingested()
             origins = (basename(name).startswith(writer.path.stem) for name in folder.origins)
             stored = [row for row, own in zip(folder.rows, origins, strict=True) if own]
-            assert stored == writer.preserved, f"seed {seed}, {options}: {writer.history}\n{notices}"
+            expected = writer.preserved[: len(stored)] if writer.is_held_back(notices) else writer.preserved
+            assert stored == expected, f"seed {seed}, {options}: {writer.history}\n{notices}"
         assert "was not found" not in notices or any(each.outruns for each in writers), f"seed {seed}: {notices}"
 
     with ExitStack() as stack:
