@@ -209,7 +209,7 @@ def merged_ledgers_get_their_token_last(monkeypatch: pytest.MonkeyPatch) -> None
 
 @mutation(Seeds("appends", calm=True))
 def tasks_finish_before_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def soon(self: TaskAppender, stream: str, payloads: list[bytes], txids: None) -> None:
+    async def soon(self: TaskAppender, stream: str, payloads: list[bytes], txids: None, large: bool) -> None:
         writer = self._open.get(stream)
         if writer is None:
             writer = self._open[stream] = await self._begin(stream)
