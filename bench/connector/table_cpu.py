@@ -58,7 +58,7 @@ def handwritten(site: Site, topic: str, table: Path) -> None:
 
 
 def check(table: Path, records: int) -> None:
-    orders = DeltaTable(table).to_pyarrow_table(columns=["order"])["order"]
+    orders = DeltaTable(table).to_pyarrow_table(columns=["order"], engine="datafusion")["order"]
     if (len(orders), pc.sum(orders).as_py()) != (records, records * (records - 1) // 2):
         raise RuntimeError(f"the table {table} does not have the {records} records")
 

@@ -153,8 +153,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--format", choices=FORMATS, help="by default both")
     options = parser.parse_args()
-    for format in FORMATS:
+    for format in [options.format] if options.format else FORMATS:
         with tempfile.TemporaryDirectory() as directory:
             played = asyncio.run(campaign(Path(directory), format, options.rounds, options.seed))
         keys = sum(n is not None for n in played.last.values())

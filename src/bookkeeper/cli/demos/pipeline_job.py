@@ -236,7 +236,8 @@ def in_table(directory: Path) -> Counter[WindowCount]:
 
     if not DeltaTable.is_deltatable(str(directory / "table")):
         return Counter()
-    return Counter(map(window_count, DeltaTable(directory / "table").to_pyarrow_table().to_pylist()))
+    rows = DeltaTable(directory / "table").to_pyarrow_table(engine="datafusion")
+    return Counter(map(window_count, rows.to_pylist()))
 
 
 def window_count(row: dict[str, Any]) -> WindowCount:
