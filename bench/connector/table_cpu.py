@@ -47,7 +47,7 @@ def handwritten(site: Site, topic: str, table: Path) -> None:
         for path in table.glob(f"{number}/*.parquet"):
             statistics = json.dumps({"numRecords": pq.read_metadata(path).num_rows})
             files.append(AddAction(f"{number}/{path.name}", path.stat().st_size, {}, 0, True, statistics))
-        delta = DeltaTable.create(table, schema := to_arrow_schema(batch.schema), mode="ignore")
+        delta = DeltaTable.create(table, schema := to_arrow_schema(batch.schema, timezone="UTC"), mode="ignore")
         once = CommitProperties(app_transactions=[Transaction("query", number)])
         delta.create_write_transaction(list(files), "append", schema, commit_properties=once)
 
