@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 
@@ -129,7 +130,8 @@ def test_work_is_split_by_bytes_and_fragments_and_small_ledgers_are_packed(
         return read(spark, cluster, **options).rdd.getNumPartitions()
 
     large = cluster.write([bytes(10_000)] * 1000)
-    assert partitions(ledgers=large) == 1
+    assert partitions(ledgers=large) == min(2, os.cpu_count())
+    assert partitions(ledgers=large, minPartitions=1) == 1
     assert partitions(ledgers=large, targetPartitionBytes="2m") == 5
     assert partitions(ledgers=large, minPartitions=8) >= 8
     small = [cluster.write([b"x"] * 10) for _ in range(6)]
