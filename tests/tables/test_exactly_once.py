@@ -46,7 +46,7 @@ def fuse(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["append", "latest"])
+@pytest.mark.parametrize("mode", [pytest.param("append", marks=pytest.mark.long), "latest"])
 def test_a_crash_after_any_step_loses_and_doubles_nothing(pipeline, mode, fuse, monkeypatch):
     monkeypatch.setattr(layout, "MAX_SMALL_FILES", 4)
     dice, sent, crashes = random.Random(1), [], 0
