@@ -70,4 +70,11 @@ def test_the_quick_stage_names_existing_tests(prefix):
 def test_the_quick_stage_reaches_every_package():
     packages = {path.parent.name for path in ROOT.glob("src/bookkeeper/[a-z]*/__init__.py")}
     named = {part for prefix in QUICK for part in prefix.split("/")}
-    assert packages - named == {"testing"}  # tests/broker runs on it
+    elsewhere = {
+        "administration": "tests/simulation/test_admin.py",
+        "processes": "tests/unit/cli/test_instances.py",
+        "settings": "tests/unit/cli/test_shell.py",
+        "web": "tests/unit/admin/test_http.py",
+    }
+    assert set(elsewhere.values()) <= set(QUICK)
+    assert packages - named - set(elsewhere) == {"testing"}  # tests/broker runs on it
