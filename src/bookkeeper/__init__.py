@@ -105,6 +105,7 @@ if TYPE_CHECKING:
     from .metadata.formats.backup import BackupError as BackupError
     from .metadata.ledger_metadata import LedgerMetadata as LedgerMetadata
     from .spark.errors import ExportError as ExportError, JobError as JobError, OptionError as OptionError
+    from .spark.errors import StreamLossError as StreamLossError
     from .streams.archive import ArchiveError as ArchiveError
     from .streams.compaction.compactor import Compacted as Compacted
     from .streams.compaction_policy import CompactionPolicy as CompactionPolicy, MergingPolicy as MergingPolicy
@@ -196,7 +197,7 @@ _LAZY = {
     "config": "ClientConfiguration ServerConfiguration",
     "metadata.formats.backup": "BackupError",
     "metadata.ledger_metadata": "LedgerMetadata",
-    "spark.errors": "ExportError JobError OptionError",
+    "spark.errors": "ExportError JobError OptionError StreamLossError",
     "streams.archive": "ArchiveError",
     "streams.compaction.compactor": "Compacted",
     "streams.compaction_policy": "CompactionPolicy MergingPolicy",

@@ -57,6 +57,7 @@ READERS = {
     "streams/namespace.py": "when a run began, and how old one is by another machine's clock",
     "streams/maintenance.py": "how old a run is by another machine's clock",
     "streams/stream.py": "when a recovered segment was completed; whether to complete a dead writer's segment",
+    "spark/writing/appending.py": "as `streams/writer.py`",
     "spark/jobs/offloading.py": "how old a segment is; one that is offloaded too early is there twice",
     "streams/clock.py": "compared with the bookies' clocks; the median decides what has expired",
     "bookie/server/reads.py": "reported to clients as one of several opinions",
