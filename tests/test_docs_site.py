@@ -100,6 +100,7 @@ def copy(tmp_path: Path) -> Path:
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     (tmp_path / "src").symlink_to(ROOT / "src")
     (tmp_path / "bench").symlink_to(ROOT / "bench")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / "tests").mkdir()
     for path in (ROOT / "tests").iterdir():  # pages name sources, and the hook is one
         if path.name != "support":
