@@ -54,37 +54,43 @@ validation: # each of these is an error, for `strict`
 nav:
   - README.md
   - docs/tutorial.md
+  - docs/cluster.md
   - docs/architecture.md
-  - Programming:
+  - Python:
       - docs/streams.md
-      - docs/broker.md
-      - docs/acls.md
       - docs/client.md
       - docs/testing-applications.md
+  - Kafka clients:
+      - docs/broker.md
+      - docs/acls.md
+  - Tables and Spark:
+      - docs/tables.md
       - docs/spark.md
       - docs/spark-options.md
       - docs/spark-jobs.md
-      - docs/tables.md
-  - Running a cluster:
-      - docs/cluster.md
-      - docs/operations.md
-      - docs/administration.md
-      - docs/failures.md
+  - Setting up a cluster:
       - docs/sizing.md
+      - docs/security.md
       - docs/deployment.md
       - docs/kubernetes.md
-      - docs/configuration.md
-      - docs/migration.md
-      - docs/security.md
-      - docs/storage.md
       - docs/etcd.md
+      - docs/configuration.md
+      - docs/placement.md
+      - docs/storage.md
+  - Running a cluster:
       - docs/monitoring.md
       - docs/console.md
-      - docs/troubleshooting.md
+      - docs/operations.md
+      - docs/failures.md
       - docs/backup.md
-      - docs/placement.md
+      - docs/troubleshooting.md
+      - docs/administration.md
       - docs/upgrading.md
       - CHANGELOG.md
+  - Coming from Java:
+      - docs/migration.md
+      - docs/compatibility.md
+      - docs/interop-results.md
   - Reference:
       - API:
           - The client: api/client.md
@@ -101,8 +107,6 @@ nav:
       - docs/settings.md
       - docs/http.md
       - docs/limits.md
-      - docs/compatibility.md
-      - docs/interop-results.md
       - docs/performance.md
   - Development:
       - CONTRIBUTING.md

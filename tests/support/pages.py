@@ -66,8 +66,7 @@ def save(name: str, text: str) -> str:
 
 def run_page(text: str, directory: Path, commands: Path | None = None) -> str:
     """Run a page's blocks in order. A Python block is saved under the last file name that precedes it."""
-    ports = {port: str(free_port()) for port in ("3181", "3182", "3183", "3184", "9092")}
-    text = re.sub("|".join(ports), lambda match: ports[match[0]], text).replace("/tmp/", f"{directory}/")
+    text = text.replace("9092", str(free_port())).replace("/tmp/", f"{directory}/")
     script = []
     for block in BLOCK.finditer(text):
         language, code = block.groups()
@@ -78,7 +77,21 @@ def run_page(text: str, directory: Path, commands: Path | None = None) -> str:
 
 
 def check_quick_start(directory: Path, commands: Path | None = None) -> None:
+    """Run the README, and then the tutorial without the sections that need Spark."""
     printed = run_page((ROOT / "README.md").read_text(), directory, commands)
     assert "[b'signed up']\n" in printed, printed
     assert "\nsigned up\nhello\nworld\n" in printed, printed
-    assert "0 b'placed'\n1 b'paid'\n" in printed, printed
+    check_tutorial(directory, commands, with_spark=False)
+
+
+def check_tutorial(directory: Path, commands: Path | None = None, *, with_spark: bool) -> str:
+    """Run the tutorial, check the steps that need no Spark, and return what it printed."""
+    text = (ROOT / "docs" / "tutorial.md").read_text()
+    if not with_spark:
+        text = re.sub(r"(?ms)^## Write the table\n.*?(?=^## Clean up)", "", text)
+        assert not [code for _, code in BLOCK.findall(text) if "spark" in code]
+    printed = run_page(text, directory, commands)
+    assert "0 order-1 placed\n1 order-2 placed\n2 order-1 paid\n" in printed, printed
+    assert 'order-1\t{"id": "order-1", "status": "paid", "total": 12.5}\n' in printed, printed
+    assert not (directory / "tutorial").exists()
+    return printed
