@@ -2,7 +2,19 @@
 
 A provider is created once per bookie or client, and its constructor may raise `ConfigurationError`. `start` and the
 mechanism's `step` run on worker threads, so they may block. They reject a peer by raising `UnauthorizedError`, whose
-message a bookie logs and sends to the client.
+message a bookie logs and sends to the client. This custom provider accepts certificates by name:
+
+    class ByName(BookieAuthProvider):
+        plugin_name = "by-name"
+
+        def start(self, peer):
+            for _, name in (peer.certificate or {}).get("subjectAltName", ()):
+                if name.endswith(".example.com"):
+                    return name
+            raise UnauthorizedError("a certificate of example.com is required")
+
+To exchange tokens, give both providers the same `plugin_name`, and return a `ServerMechanism` and a `ClientMechanism`
+from their `start`. The client's `step` is first called with `b""`.
 """
 
 from __future__ import annotations
