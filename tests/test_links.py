@@ -1,4 +1,7 @@
-"""Every page: a link leads to a file and a heading, a file or a target of make that is named is there."""
+"""Every page: a link leads to a file and a heading, a file or a target of make that is named is there.
+
+The manual also stays within its length.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,9 @@ PACKAGE = ROOT / "src" / "bookkeeper"
 
 GUIDES = (ROOT / "CONTRIBUTING.md", ROOT / "docs" / "architecture.md", ROOT / "docs" / "testing.md")
 """Pages that name source files, relative to the repository or to the package."""
+
+GENERATED = ("commands.md", "settings.md", "interop-results.md")
+MAX_MANUAL_WORDS = 38_000
 
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
 QUOTED = re.compile(r"`([^`]+)`")
@@ -74,6 +80,12 @@ def test_every_target_of_make_that_a_page_names_is_there(page: Path) -> None:
     named = {target for each in code for target in TARGET.findall(each)}
     known = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
     assert named <= known
+
+
+def test_the_manual_stays_under_its_word_limit() -> None:
+    manual = [page for page in (ROOT / "docs").glob("*.md") if page.name not in GENERATED]
+    words = sum(len(page.read_text().split()) for page in manual)
+    assert 0 < words < MAX_MANUAL_WORDS, f"the manual has {words:,} words: remove a subject that users do not need"
 
 
 def test_what_counts_as_a_link(tmp_path: Path) -> None:
