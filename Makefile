@@ -282,7 +282,7 @@ format: setup ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 
 $(VENV)/.docs: $(VENV)/.base
-	$(INSTALL) -e '.[docs]'
+	$(INSTALL) -e '.[docs,broker]'
 	@touch $@
 
 .PHONY: docs

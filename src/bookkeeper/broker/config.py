@@ -54,63 +54,113 @@ class Listener(NamedTuple):
 
 
 class BrokerConfiguration(BaseModel):
-    """Immutable, validated broker settings (docs/broker.md). Keys have dots where attributes have underscores."""
+    """Immutable, validated broker settings. Keys have dots where attributes have underscores."""
 
     model_config = ConfigDict(
         frozen=True, extra="ignore", hide_input_in_errors=True, alias_generator=lambda name: name.replace("_", ".")
     )
 
     listeners: StringList = Field(["PLAINTEXT://127.0.0.1:9092"], min_length=1)
+    """The addresses to listen on, each as `NAME://HOST:PORT`. An empty host means all interfaces."""
     advertised_listeners: StringList = []
+    """The addresses that clients are given, which differ for each broker. Default: the listeners, with the host name in
+    place of all interfaces."""
     listener_security_protocol_map: StringList = []
+    """`NAME:PROTOCOL` for each listener that is not named PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL."""
     node_id: int | None = Field(None, ge=0, le=9999)
+    """The broker's id. Default: the id that its address had before, else an unused one."""
     metrics_address: str = Field("", pattern=r"^.*:[0-9]{1,5}$")
+    """`HOST:PORT` at which to serve `/metrics` and `/ready`, without TLS or authentication."""
 
     auto_create_topics_enable: bool = True
+    """Create a topic on first use."""
     delete_topic_enable: bool = True
+    """Let Kafka's clients delete topics. That deletes their streams, also those that existed before."""
     num_partitions: int = Field(1, ge=1)
+    """The partitions of a topic that is created without a number."""
     default_replication_factor: int = Field(1, ge=1, le=MAX_REPLICAS)
+    """The factor shown for a topic that declares none, unless its `min.insync.replicas` is higher. The stream policy
+    sets the real number of copies."""
     log_retention_check_interval_ms: int = Field(60_000, ge=10)
+    """The interval at which retention is checked."""
     log_cleaner_enable: bool = True
+    """Compact topics in the broker. With false, only `bookkeeper stream maintain` does."""
     log_cleaner_backoff_ms: int | None = Field(None, ge=0)
+    """The interval at which compaction is checked. Default: `log.retention.check.interval.ms`."""
     log_cleaner_dedupe_buffer_size: int = Field(128 * MIB, ge=1)
+    """Bytes for compaction's table of keys. Each time it fills, the partition is read again."""
     log_cleaner_io_max_bytes_per_second: float = Field(sys.float_info.max, gt=0)
+    """The rate limit of compaction. Default: unlimited."""
     producer_id_expiration_ms: int = Field(86_400_000, ge=1)
+    """The time after which a partition forgets an idle idempotent producer."""
 
     group_initial_rebalance_delay_ms: int = Field(3000, ge=0)
+    """The time that an empty group waits for more members. Local and embedded clusters use 0."""
     group_min_session_timeout_ms: int = Field(6000, ge=1)
+    """The shortest session timeout that a consumer may ask for."""
     group_max_session_timeout_ms: int = Field(1_800_000, ge=1)
+    """The longest session timeout that a consumer may ask for."""
     group_max_size: int = Field(1000, ge=1)
+    """The most members of a group."""
     group_max_count: int = Field(100_000, ge=1)
+    """The approximate limit on the number of groups."""
     offset_metadata_max_bytes: int = Field(4096, ge=0)
+    """The size limit of a committed offset's metadata."""
     offsets_topic_num_partitions: int = Field(8, ge=1, le=100)
+    """The number of logs that store the groups, which limits the coordinating brokers. It is fixed at first use."""
     offsets_retention_minutes: float = Field(10_080, gt=0)
+    """The time after which an idle group is deleted."""
     offsets_retention_check_interval_ms: int | None = Field(None, ge=10)
+    """The interval at which idle groups are checked. Default: `log.retention.check.interval.ms`."""
 
     max_connections: int = Field(10_000, ge=1)
+    """The most client connections, within the open-files limit."""
     connections_max_idle_ms: int = Field(600_000, ge=1)
+    """The time after which an idle connection is closed."""
     socket_request_max_bytes: int = Field(100 * MIB, ge=1024, le=MAX_INT)
+    """The size limit of a Produce request. Other requests have [lower limits](limits.md#broker)."""
     decompressed_max_bytes: int = Field(16 * MIB, ge=MIB, le=MAX_INT)
+    """The size limit of a decompressed batch. Converting a very large one delays other clients."""
     queued_max_request_bytes: int = Field(64 * MIB, ge=1)
+    """Memory for requests that are being received, and as much again for those being stored."""
     queued_max_response_bytes: int = Field(128 * MIB, ge=1)
+    """Memory for responses and read-ahead. Fetches wait while it is full."""
     fetch_max_bytes: int = Field(16 * MIB, ge=1024, le=MAX_INT)
+    """The size limit of a Fetch response."""
     tail_cache_bytes: int = Field(64 * MIB, ge=0)
+    """Memory for recent batches, which consumers then get without a read from the bookies."""
 
     ssl_keystore_location: str | None = None
+    """The broker's key and certificate, as PEM, PKCS12 or JKS. A changed file applies to new connections."""
     ssl_keystore_password: str | None = Field(None, repr=False)
+    """The password of the key store."""
     ssl_certificate_location: str | None = None
+    """The certificate chain of a PEM key, if it is in a separate file."""
     ssl_truststore_location: str | None = None
+    """The certificates of the authorities that sign clients' certificates."""
     ssl_truststore_password: str | None = Field(None, repr=False)
+    """The password of the trust store."""
     ssl_client_auth: Literal["none", "requested", "required"] = "none"
+    """Whether a client certificate is `required`, `requested` or not asked for."""
     ssl_enabled_protocols: StringList = []
+    """The accepted TLS versions. Default: 1.2 and 1.3."""
     ssl_cipher_suites: StringList = []
+    """Restricts the accepted cipher suites."""
     sasl_enabled_mechanisms: StringList = list(MECHANISMS)
+    """The mechanisms that SASL listeners offer. PLAIN is offered only over TLS."""
     sasl_users_file: str | None = None
+    """A UTF-8 file with one `NAME=PASSWORD` per line in clear text, so restrict its permissions. `#` starts a comment
+    line. A name in it overrides the stored user, and is not listed."""
 
     authorizer_class_name: str | None = None
+    """`StandardAuthorizer` turns [ACLs](acls.md) on."""
     super_users: str = ""
+    """Principals that may do everything, as `User:NAME;User:NAME`. Without ACLs, only they may change users."""
     allow_everyone_if_no_acl_found: bool = False
+    """Leave a resource open to every client until an ACL applies to it."""
     ssl_principal_mapping_rules: str = "DEFAULT"
+    """Rules that turn a certificate's subject into a user name, in Kafka's syntax with Python's regular expressions.
+    `RULE:^CN=([^,]+).*$/$1/L,DEFAULT` keeps the common name. If none matches, the connection is closed."""
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> Self:

@@ -11,9 +11,11 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings, StoreSettings
+from ..broker import BrokerConfiguration
+from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings
 from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
 from ..settings.descriptions import descriptions
 from ..spark.option_table import reference_page
@@ -43,8 +45,9 @@ A command accepts those that its usage line lists.
 
 SETTINGS_INTRO = """# Settings
 
-Generated from `src/bookkeeper/config.py` by `make docs`. The keys are those of Apache BookKeeper's `bk_server.conf`.
-Lists are comma-separated. An unknown key causes a warning.
+Generated from the source by `make docs`. The keys are those of Apache BookKeeper's `bk_server.conf`, and for the
+[broker](#broker) those of Kafka's `server.properties`. Lists are comma-separated. An unknown key causes a warning, or
+an error if it concerns the broker's security.
 
 ## Sources
 
@@ -158,13 +161,14 @@ def settings_page() -> str:
             *_tables("Bookies and clients", StoreSettings),
             *_tables("Bookie", ServerConfiguration),
             *_tables("Client", ClientConfiguration),
+            *_tables("Broker", BrokerConfiguration),
             f"\n## Ignored Java settings\n\nThese keys have no effect, and only `extraServerComponents` "
             f"causes a warning: {ignored}.\n",
         ]
     )
 
 
-def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
+def _tables(title: str, kind: type[BaseModel]) -> Iterator[str]:
     """Render a Markdown table for each group of settings. A comment in the settings class starts a group."""
     headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
     marks = dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
@@ -172,12 +176,13 @@ def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
         if number == 0 or key in headings:
             yield f"\n## {title}: {headings[key]}\n" if key in headings else f"\n## {title}\n"
             yield "| Setting | Default | Description |\n|---|---|---|"
-        yield f"| `{key}` | {_field_default(kind.model_fields[key])} | {marks.get(key, '')}{_cell(text)} |"
+        field = kind.model_fields[key]
+        yield f"| `{field.alias or key}` | {_field_default(field)} | {marks.get(key, '')}{_cell(text)} |"
 
 
 def _field_default(field: FieldInfo) -> str:
     value = field.get_default(call_default_factory=True)
-    return "" if value in (None, "", []) else f"`{as_written(value)}`"
+    return "" if value in (None, "", [], sys.float_info.max) else f"`{as_written(value)}`"
 
 
 def _cell(text: str) -> str:

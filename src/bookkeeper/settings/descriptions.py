@@ -6,10 +6,10 @@ import ast
 import inspect
 import itertools
 
-from ..config import Settings
+from pydantic import BaseModel
 
 
-def descriptions(kind: type[Settings]) -> dict[str, str]:
+def descriptions(kind: type[BaseModel]) -> dict[str, str]:
     """Return the docstring of each setting of the class `kind`, by name. Inherited settings are omitted."""
     (definition,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(definition, ast.ClassDef)

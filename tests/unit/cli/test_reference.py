@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.cli.reference import PAGES, all_commands, descriptions
 from bookkeeper.config import ClientConfiguration, ServerConfiguration, StoreSettings
 
@@ -17,7 +18,7 @@ def test_the_page_is_up_to_date(name: str) -> None:
     assert (DOCS / name).read_text() == PAGES[name](), f"docs/{name} is stale: `make docs` writes it"
 
 
-@pytest.mark.parametrize("kind", [ServerConfiguration, ClientConfiguration])
+@pytest.mark.parametrize("kind", [ServerConfiguration, ClientConfiguration, BrokerConfiguration])
 def test_every_setting_has_a_description(kind):
     described = descriptions(StoreSettings) | descriptions(kind)
     assert [key for key in kind.model_fields if not described.get(key, "").strip()] == []
