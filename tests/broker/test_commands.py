@@ -11,12 +11,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from bookkeeper.broker import BrokerConfiguration
-from tests.integration.test_streams_page import script
 from tests.support.pages import run
 
 from .test_python_clients import RECORDS, confluent_consumer, poll, send
 
-PAGE = (Path(__file__).parents[2] / "docs" / "broker.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "broker.md").read_text()
 
 
 def command(cluster, *arguments):
@@ -24,14 +24,18 @@ def command(cluster, *arguments):
 
 
 @pytest.mark.long
-def test_the_page(tmp_path):
-    printed = run(script(PAGE.replace("/tmp/", f"{tmp_path}/")), tmp_path)
-    assert "0 b'order-1' b'placed'\n1 b'order-1' b'paid'\n" in printed
-    assert "order-1\tplaced\norder-1\tpaid\n" in printed
+def test_the_example_consumes_what_it_produced(tmp_path):
+    script = f"""
+        bookkeeper localbookie 3 --dir {tmp_path}/cluster --broker > cluster.out &
+        until grep -q bootstrap.servers cluster.out; do sleep 0.2; done
+        python3 examples/kafka_group.py $(sed -n 's/^bootstrap.servers=//p' cluster.out)
+    """
+    assert "0 b'order-1' b'placed'\n1 b'order-1' b'paid'\n" in run(script, tmp_path)
 
 
-def test_the_page_lists_every_setting():
-    assert [name for name in BrokerConfiguration.model_fields if f"`{name.replace('_', '.')}`" not in PAGE] == []
+def test_the_manual_lists_every_setting():
+    page = (DOCS / "settings.md").read_text()
+    assert [name for name in BrokerConfiguration.model_fields if f"`{name.replace('_', '.')}`" not in page] == []
 
 
 def test_a_broker_reads_its_settings_serves_metrics_and_stops_cleanly(cluster, tmp_path):

@@ -37,9 +37,28 @@ def test_the_page(tmp_path: Path) -> None:
     assert "0 b'one'\n1 b'two'\n2 b'three'\n" in printed
     assert "10004 b'9999'" in printed
     assert re.search(r"(?m)^501$", printed), printed
-    assert "open\ncolour is blue\nsize is 10\nsize = 11\n" in printed
-    assert re.search(r"(?m)^order-\d\tpaid$", printed), printed
-    assert '"value": "paid", "headers": [{"name": "source", "value": "web"}]' in printed
-    assert "order-4\tplaced" in printed
+    assert '"value": "3", "headers": [{"name": "source", "value": "shell"}]' in printed
+    assert "\ncake\t5\ntea\t4\n" in printed
+    assert "tea\t3" not in printed
     assert "{'id': 1, 'amount': Decimal('9.50'), 'note': 'first'}" in printed
     assert not (tmp_path / "streams").exists()
+
+
+FAILOVER = r"""
+bookkeeper localbookie 3 --dir $PWD/cluster &
+export BOOKKEEPER_URI=sqlite://$PWD/cluster/meta.db
+bookkeeper bookies list --wait 3
+bookkeeper stream create other
+{ printf 'put colour red\nput size 10\nsnapshot\nput colour blue\n'; sleep 1000; } |
+    python3 examples/key_value_store.py > first.txt &
+until grep -q 'colour = blue' first.txt; do sleep 0.1; done
+printf 'get colour\nget size\nput size 11\n' | python3 examples/key_value_store.py > second.txt &
+kill -9 %2
+wait $!
+cat second.txt
+"""
+
+
+@pytest.mark.long
+def test_the_example_stores_standby_takes_over(tmp_path: Path) -> None:
+    assert "open\ncolour is blue\nsize is 10\nsize = 11\n" in run(FAILOVER, tmp_path)

@@ -12,7 +12,14 @@ DAY = 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class CompactionPolicy:
-    """Makes a keyed stream keep only the last record of each key. Raises `ConfigurationError` for invalid values."""
+    """Makes a keyed stream keep only the last record of each key. Raises `ConfigurationError` for invalid values.
+
+    Store it as `StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy())`. New records then need a key, and stored
+    ones without a key survive. An expired tombstone stays as long as it is the stream's last record.
+
+    By default, compaction rewrites at most about twice what is appended. Its table of keys takes up to 128 MiB, and
+    each further 670,000 new keys cost another read of the stream.
+    """
 
     min_lag: float = 0.0
     """Seconds for which a record is not compacted."""
@@ -39,7 +46,10 @@ class CompactionPolicy:
 @dataclass(frozen=True, slots=True)
 class MergingPolicy:
     """Makes a stream merge its small segments, which Java's DistributedLog then cannot read. Raises
-    `ConfigurationError` for invalid values."""
+    `ConfigurationError` for invalid values.
+
+    Store it as `StreamPolicy(merging=MergingPolicy())`. Merging writes up to about three bytes per byte appended.
+    """
 
     segment_bytes: int = 128 << 20
     """The size limit of a merged segment. Segments below a quarter of it are small, so 0 turns merging off."""

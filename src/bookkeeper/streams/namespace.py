@@ -611,6 +611,7 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
         - `skip_truncated`: continue after truncated records instead of raising `TruncatedError`. From a stale
           position, continue at the first new record.
         - `default_start`: where a subscriber without a stored position starts, such as `LATEST`. Stored at once.
+          A time or `TxId` that the stream has not reached still applies on resuming, but `position` and `lag` omit it.
         - `skip_lost`: continue after entries that no bookie can ever serve again, and list them in `reader.skipped`.
           An outage still raises.
         - `recover_abandoned`: complete a dead writer's segment if its last records are hidden. With False the reader

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.errors import LedgerFencedError, LedgerStateError
+from bookkeeper.errors import LedgerFencedError
 from tests.support.fake_bookie import FakeCluster
 
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
@@ -22,22 +22,16 @@ def examples() -> dict[str, Any]:
     return names
 
 
-async def test_log_continues_after_a_restart(cluster: FakeCluster) -> None:
-    names = examples()
+async def test_a_takeover_reads_every_entry_and_fences_the_writer(cluster: FakeCluster, capsys) -> None:
     before, after = await cluster.connect(), await cluster.connect()
-    first = await names["resume"](before, "orders", b"s")
+    first = await before.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2)
     assert [await first.append(b"%d" % i) for i in range(10)] == list(range(10))
-    other = await names["resume"](before, "other", b"s")
-    second = await names["resume"](after, "orders", b"s")
-    assert await names["ledgers_of"](after, "orders") == [first.id, second.id]
-    async with after.open_ledger(first.id, password=b"s") as reader:
-        assert reader.closed
-        assert [entry.data async for entry in reader] == [b"%d" % i for i in range(10)]
-    with pytest.raises(LedgerStateError) as end:
+    second = await examples()["take_over"](after, first.id)
+    assert capsys.readouterr().out == "".join(f"{i} b'{i}'\n" for i in range(10))
+    with pytest.raises(LedgerFencedError):
         await first.append(b"too late")
-    assert isinstance(end.value, LedgerFencedError)
     await second.append(b"goes on")
-    for writer in (first, second, other):
+    for writer in (first, second):
         await writer.close()
 
 
