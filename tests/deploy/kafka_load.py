@@ -1,7 +1,7 @@
 """A light Kafka load, and the checks that no record is lost, repeated or reordered. It needs only confluent-kafka.
 
     python kafka_load.py check SERVERS        produce until SIGTERM, read the topic back, and exit with 1 after a fault
-    python kafka_load.py produce SERVERS RUN  produce until SIGTERM, consume in a group, and print each event as JSON
+    python kafka_load.py produce SERVERS RUN  produce until SIGTERM, consume in two groups, and print each event as JSON
     python kafka_load.py read SERVERS         print the topic's records as JSON
 
 A record's key is its run and number, which also determine its partition and value.
@@ -9,10 +9,11 @@ A record's key is its run and number, which also determine its partition and val
 
 import hashlib
 import json
+import logging
 import signal
 import sys
 import time
-from collections import Counter
+from collections import Counter, deque
 from typing import NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
@@ -22,6 +23,7 @@ TOPIC, PARTITIONS = "verified", 6
 BURST, BURST_SECONDS = 24, 0.1
 MAX_BACKLOG = 50_000
 CLIENT = {"enable.metrics.push": False, "log_level": 0}
+GROUPS = {"dynamic": {}, "static": {"group.instance.id": "follower"}}
 
 
 class Record(NamedTuple):
@@ -43,14 +45,37 @@ def record_of(message):
     return Record(*map(int, message.key().split(b".")), message.partition(), offset)
 
 
+class Follower(logging.Handler):
+    """The only member of a group. It keeps librdkafka's latest debug lines, to explain a fatal error."""
+
+    def __init__(self, settings, group):
+        super().__init__()
+        self.group, self._lines, logger = group, deque(maxlen=200), logging.Logger(group)
+        logger.addHandler(self)
+        member = {"group.id": group, "session.timeout.ms": 10_000, **GROUPS[group]}  # a killed run soon leaves
+        debug = {"debug": "cgrp", "log_level": 7, "logger": logger}
+        self._consumer = Consumer({**settings, **member, **debug, "auto.offset.reset": "earliest"})
+        self._consumer.subscribe([TOPIC])
+
+    def emit(self, record):
+        self._lines.append(f"{record.created:.3f} {record.getMessage()[:300]}")
+
+    def records(self):
+        for message in self._consumer.consume(10_000, 0):
+            if not (error := message.error()):
+                yield record_of(message)
+            elif error.fatal() or error.code() == KafkaError._FATAL:
+                self._consumer.poll(0.5)  # delivers the remaining lines
+                print("\n".join([*self._lines, f"the {self.group} member failed: {error}"]))
+                raise KafkaException(error)
+
+
 def produce(servers, run):
     """Yield events for ever. After SIGTERM, produce no more, and yield "finished" once nothing is in flight."""
     settings, stopped, delivered = {**CLIENT, "bootstrap.servers": servers}, [], []
     signal.signal(signal.SIGTERM, lambda *_: stopped.append(True))
     producer = Producer({**settings, "enable.idempotence": True, "message.timeout.ms": 0})
-    member = {"group.id": "follower", "session.timeout.ms": 10_000}  # so that a killed run soon leaves the group
-    consumer = Consumer({**settings, **member, "auto.offset.reset": "earliest"})
-    consumer.subscribe([TOPIC])
+    followers = [Follower(settings, group) for group in GROUPS]
     sent = 0
     while True:
         for _ in range(0 if stopped or len(producer) > MAX_BACKLOG else BURST):
@@ -63,9 +88,9 @@ def produce(servers, run):
             assert not error, f"record {message.key()} failed: {error}"
             yield "acknowledged", record_of(message), time.time(), message.latency()
         delivered.clear()
-        for message in consumer.consume(10_000, 0):
-            if not message.error():
-                yield "consumed", record_of(message)
+        for follower in followers:
+            for record in follower.records():
+                yield "consumed", record, follower.group
         if stopped and not len(producer):
             yield ("finished",)
 

@@ -5,15 +5,16 @@ import os
 import signal
 import sys
 import time
+from functools import partial
 
 from tests.chaos.process import until
 
 from . import kafka_load
-from .kafka_load import PARTITIONS, Record, summary, violations
+from .kafka_load import GROUPS, PARTITIONS, Record, summary, violations
 
 
 class Load:
-    """An idempotent producer and a group's consumer on one host. It can be started again, as a new run."""
+    """An idempotent producer and a dynamic and a static consumer on one host. It can be started again, as a new run."""
 
     def __init__(self, host, servers):
         self._host, self._servers, self._run = host, servers, 0
@@ -24,13 +25,14 @@ class Load:
         self._run += 1
         self._process = self._host.spawn(f"load{self._run}", *self._command("produce", self._run))
         self._position, self._finished, self._sent_at = 0, False, [0.0] * PARTITIONS
+        self._consumed_by = {group: set() for group in GROUPS}
 
     def _command(self, action, *arguments):
         return sys.executable, "-I", kafka_load.__file__, action, self._servers, *arguments
 
     def _events(self, output):
         for line in output.splitlines():
-            assert line.startswith("["), f"the Kafka client failed:\n{output[-3000:]}"
+            assert line.startswith("["), f"the Kafka client failed:\n{output[output.index(line) :][:100_000]}"
             event, *fields = json.loads(line)
             yield event, fields
 
@@ -45,7 +47,8 @@ class Load:
                 self.acknowledged[record] = at, latency
                 self._sent_at[record.partition] = at - latency
             elif event == "consumed":
-                self.consumed.add(Record(*fields[0]))
+                self.consumed.add(record := Record(*fields[0]))
+                self._consumed_by[fields[1]].add(record[:2])
             self._finished |= event == "finished"
 
     async def _until(self, condition, what):
@@ -66,11 +69,12 @@ class Load:
         return max((latency for at, latency in self.acknowledged.values() if at > since), default=0)
 
     async def finish(self):
-        """Stop producing, and wait until every record is acknowledged and the group has consumed it."""
+        """Stop producing, and wait until every record is acknowledged and each group has consumed it."""
         os.kill(self._process.pid, signal.SIGTERM)
         await self._until(lambda: self._finished, "the remaining acknowledgements")
         own = {record[:2] for record in self.acknowledged if record.run == self._run}
-        await self._until(lambda: own <= {record[:2] for record in self.consumed}, "the group to consume every record")
+        for group, consumed in self._consumed_by.items():
+            await self._until(partial(own.issubset, consumed), f"the {group} member to consume every record")
         await self.kill()
 
     async def kill(self):

@@ -8,7 +8,7 @@ from .sandbox import WAIT_SECONDS, Sandbox
 
 
 class Load:
-    """An idempotent producer and a consumer group, which run until `verify`."""
+    """An idempotent producer and two consumer groups, which run until `verify`."""
 
     def __init__(self, box: Sandbox, servers: str) -> None:
         self._box = box

@@ -393,7 +393,9 @@ class Connection(asyncio.Protocol):
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
-        request: Request[Any] = Request(body, version, client_id, self._host, self._listener.name, self._access)
+        request: Request[Any] = Request(
+            body, version, client_id, self._host, self._listener.name, self._access, self._opened_at
+        )
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
             if (rest := self._service.produce(request, reply)) is not None:

@@ -20,7 +20,7 @@ from ..runtime import Runtime, TimerHandle
 from ..streams.internal import StoredGroup, StoredMember
 from . import wire
 from .config import BrokerConfiguration
-from .errors import Code, KafkaError
+from .errors import CloseConnection, Code, KafkaError
 from .messages import Message, Request, subscribed_topics
 
 MAX_CLIENT_ID = 200
@@ -53,6 +53,8 @@ class Member:
     joining: Response | None = None
     syncing: Response | None = None
     session: TimerHandle | None = None
+    connected_at: float = 0.0
+    """When the connection that obtained its id was opened, or else when the group was loaded."""
 
     def respond(self, response: Message) -> None:
         """Complete the member's pending JoinGroup or SyncGroup request, if any."""
@@ -88,8 +90,9 @@ class Group:
         self._deadline: TimerHandle | None = None
         self._initial_delay: TimerHandle | None = None
         for each in stored.members:
-            self.members[each.member_id] = Member(*each[:6], {stored.protocol: each.subscription}, each.assignment)
-            self._renew_session(self.members[each.member_id])
+            member = Member(*each[:6], {stored.protocol: each.subscription}, each.assignment)
+            self.members[member.id], member.connected_at = member, runtime.now()
+            self._renew_session(member)
 
     @property
     def is_unused(self) -> bool:
@@ -121,6 +124,9 @@ class Group:
         member_id, instance_id = body["member_id"], body["group_instance_id"]
         protocols = {each["name"]: each["metadata"] for each in body["protocols"]}
         known = self._static_member(instance_id) if not member_id else None
+        if known is not None and request.connected_at < known.connected_at:
+            # TCP can deliver a request long after the client has closed the connection and joined on a new one.
+            raise CloseConnection(f"static member {instance_id!r} may have joined on a newer connection")
         if member_id and not (member_id in self._pending_ids and instance_id is None):
             known = self.member(member_id, instance_id)
         self._check_protocols(body["protocol_type"], protocols, known)
@@ -193,9 +199,13 @@ class Group:
         member = self.members.get(member_id)
         if member is not None and instance_id in (None, member.instance_id):
             return member
-        raise KafkaError(
-            Code.UNKNOWN_MEMBER_ID if self._static_member(instance_id) is None else Code.FENCED_INSTANCE_ID
-        )
+        # A client without an id is about to rejoin. Fencing is fatal to it.
+        replaced = member_id and self._static_member(instance_id) is not None
+        raise KafkaError(Code.FENCED_INSTANCE_ID if replaced else Code.UNKNOWN_MEMBER_ID)
+
+    def joined_on(self, instance_id: str | None, connected_at: float) -> bool:
+        """Return whether a static member obtained its id on the connection that was opened at this time."""
+        return (member := self._static_member(instance_id)) is not None and member.connected_at == connected_at
 
     def _current_member(self, member_id: str, instance_id: str | None, generation: int) -> Member:
         """Return a member of the current generation, and count the request as a heartbeat."""
@@ -227,6 +237,7 @@ class Group:
         elif len(self.members) + len(self._pending_ids) >= self._config.group_max_size:
             raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
         member = Member(body["member_id"] or self._new_id(request), body["group_instance_id"])
+        member.connected_at = request.connected_at
         if not body["member_id"] and member.instance_id is None and request.version >= FIRST_VERSION_WITH_ID_REQUIRED:
             # A client that retries without knowing its id would otherwise add a member each time.
             seconds = body["session_timeout_ms"] / 1000
@@ -246,7 +257,7 @@ class Group:
     def _replace_static(self, member: Member, request: JoinRequest, same_topics: bool) -> Response:
         """Fence the previous incarnation of a restarted static member. A stable group needs no rebalance."""
         member.respond({"error_code": Code.FENCED_INSTANCE_ID})
-        old_id, member.id = member.id, self._new_id(request)
+        old_id, member.id, member.connected_at = member.id, self._new_id(request), request.connected_at
         self.members = {each.id: each for each in self.members.values()}
         if self.state is not GroupState.STABLE or not same_topics:
             self._store_id(member)

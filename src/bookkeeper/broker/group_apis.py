@@ -58,7 +58,7 @@ def _top_level_error(api: _Api) -> _Api:
         try:
             return await api(self, request)
         except BookKeeperError as error:
-            return {"error_code": _code(error), "member_id": request.body.get("member_id", "")}
+            return {"error_code": await self._refusal(request, error), "member_id": request.body.get("member_id", "")}
 
     return serve
 
@@ -126,6 +126,21 @@ class GroupApis:
             raise KafkaError(Code.INVALID_GROUP_ID)
         return (await self._coordinators.of(group_id)).group(group_id)
 
+    async def _refusal(self, request: Request[Any], error: BookKeeperError) -> Code:
+        """Return the error code for a failed request. `FENCED_INSTANCE_ID` ends a consumer, so it is returned only if
+        another client obtained the newer id, and no later coordinator can have issued the request's id."""
+        if (code := _code(error)) is not Code.FENCED_INSTANCE_ID:
+            return code
+        group_id, instance_id = request.body["group_id"], request.body["group_instance_id"]
+        try:
+            coordinator = await self._coordinators.of(group_id)
+            if coordinator.group(group_id).joined_on(instance_id, request.connected_at):
+                return Code.UNKNOWN_MEMBER_ID
+            await coordinator.confirm()
+        except BookKeeperError:
+            return Code.NOT_COORDINATOR
+        return code
+
     @_top_level_error
     async def join_group(self, request: Request[wire.JoinGroupRequest]) -> Message:
         body, config = request.body, self._config
@@ -139,6 +154,8 @@ class GroupApis:
         if sum(len(each["name"]) + len(each["metadata"]) for each in body["protocols"]) > MAX_SUBSCRIPTION_BYTES:
             raise KafkaError(Code.MESSAGE_TOO_LARGE)
         coordinator = await self._coordinators.of(body["group_id"])
+        if body["group_instance_id"] is not None and not body["member_id"]:
+            await coordinator.confirm()  # a later coordinator would fence the id that this one issues
         response = coordinator.group(body["group_id"], create=not body["member_id"]).join(request)
         if body["group_instance_id"] is not None:
             await coordinator.durable()  # its new id
@@ -197,7 +214,7 @@ class GroupApis:
                     await self._cluster.leader_epoch.catch_up()
                 await self._commit(request, known, codes)
         except BookKeeperError as error:
-            codes = dict.fromkeys(wanted, _code(error)) | codes
+            codes = dict.fromkeys(wanted, await self._refusal(request, error)) | codes
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
     async def _moves_without_epoch(self, group_id: str, wanted: _Commits) -> bool:

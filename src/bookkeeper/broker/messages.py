@@ -143,6 +143,8 @@ class Request(Generic[Body]):
     client_host: str
     listener: str
     access: Access
+    connected_at: float
+    """When the request's connection was opened."""
 
 
 def subscribed_topics(protocol_type: str, subscription: bytes) -> set[str] | None:

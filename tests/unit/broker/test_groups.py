@@ -5,7 +5,9 @@ import struct
 
 import pytest
 
+from bookkeeper import StreamWriter
 from bookkeeper.broker.errors import Code
+from bookkeeper.errors import NotOwnerError
 from bookkeeper.streams.topics import groups, read_groups
 
 from .rig import simulated
@@ -23,10 +25,13 @@ class Member:
         identity = {"member_id": self.id, "generation_id": self.generation, "group_instance_id": self.instance}
         return await self.client.retry(lambda: self.client.to_group(name, "g", **identity | body))
 
-    async def join(self):
+    def terms(self):
         protocols = [{"name": name, "metadata": self.subscription} for name in self.protocols]
         timeouts = {"session_timeout_ms": self.session_ms, "rebalance_timeout_ms": 5000}
-        self.joined = await self.call("JoinGroup", protocol_type="consumer", protocols=protocols, **timeouts)
+        return {"protocol_type": "consumer", "protocols": protocols, **timeouts}
+
+    async def join(self):
+        self.joined = await self.call("JoinGroup", **self.terms())
         self.id, self.generation = self.joined["member_id"], self.joined["generation_id"]
         code = Code(self.joined["error_code"])
         return await self.join() if code is Code.MEMBER_ID_REQUIRED else code
@@ -226,3 +231,55 @@ async def test_a_static_member_is_not_fenced_when_its_coordinator_moves_during_a
     await k.restart()
     assert (await new.sync(), await old.heartbeat()) == (Code.ILLEGAL_GENERATION, Code.FENCED_INSTANCE_ID)
     await form(new)
+
+
+@simulated()
+async def test_a_static_member_that_has_dropped_its_id_is_not_fenced(k):
+    """After its session times out, librdkafka sends deferred commits and heartbeats with an empty member id."""
+    await k.create()
+    await form(member := Member(k, "a"))
+    await k.restart()
+    member.id = ""
+    assert await member.commit(k, 1) is await member.heartbeat() is Code.UNKNOWN_MEMBER_ID
+    await form(member)
+
+
+@pytest.mark.parametrize("reloaded", [False, True])
+@simulated()
+async def test_a_late_join_on_an_abandoned_connection_does_not_fence_its_retry(k, reloaded):
+    await k.committed()
+    abandoned = await k.client.new_connection(await k.client.coordinator("g"))
+    await form(member := Member(k, "a"))
+    if reloaded:
+        async with k.ns.open_writer("__consumer_offsets/0", lock_timeout=30):  # the coordinator yields its lock
+            pass
+        await asyncio.sleep(2)
+    with pytest.raises(ConnectionError):
+        await abandoned.send("JoinGroup", group_id="g", member_id="", group_instance_id="a", **member.terms())
+    assert await member.heartbeat() is Code.NONE
+
+
+@simulated()
+async def test_a_request_that_a_static_member_retries_after_rejoining_does_not_fence_it(k):
+    await form(member := Member(k, "a"))
+    previous, member.id = member.id, ""
+    await form(member)
+    assert (await member.call("Heartbeat", member_id=previous))["error_code"] == Code.UNKNOWN_MEMBER_ID
+    assert await member.heartbeat() is Code.NONE
+
+
+@simulated()
+async def test_a_deposed_coordinator_neither_fences_a_static_member_nor_issues_an_id(k, monkeypatch):
+    async def deposed(_):
+        raise NotOwnerError("another broker has opened the stream")
+
+    await k.create()
+    await form(member := Member(k, "a"))
+    monkeypatch.setattr(StreamWriter, "confirm_ownership", deposed)
+    later = {"member_id": "issued by the next coordinator", "group_instance_id": "a"}
+    responses = [
+        await k.client.to_group("Heartbeat", "g", generation_id=2, **later),
+        await k.client.commit("g", "t", 0, 1, generation_id_or_member_epoch=2, **later),
+        await k.client.to_group("JoinGroup", "g", member_id="", group_instance_id="b", **member.terms()),
+    ]
+    assert [response["error_code"] for response in responses] == [Code.NOT_COORDINATOR] * 3
