@@ -15,7 +15,7 @@ from tests.support.pages import run
 @pytest.mark.long
 def test_the_page(tmp_path):
     printed = run(script(PAGE.with_name("testing-applications.md").read_text()), tmp_path)
-    assert "2 passed" in printed
+    assert "3 passed" in printed
     assert "['orders']" in printed
 
 

@@ -118,7 +118,7 @@ class BrokerConfiguration(BaseModel):
     connections_max_idle_ms: int = Field(600_000, ge=1)
     """The time after which an idle connection is closed."""
     socket_request_max_bytes: int = Field(100 * MIB, ge=1024, le=MAX_INT)
-    """The size limit of a Produce request. Other requests have [lower limits](limits.md#broker)."""
+    """The size limit of a Produce request. Other requests are limited to at most 16 MiB."""
     decompressed_max_bytes: int = Field(16 * MIB, ge=MIB, le=MAX_INT)
     """The size limit of a decompressed batch. Converting a very large one delays other clients."""
     queued_max_request_bytes: int = Field(64 * MIB, ge=1)
@@ -153,7 +153,7 @@ class BrokerConfiguration(BaseModel):
     line. A name in it overrides the stored user, and is not listed."""
 
     authorizer_class_name: str | None = None
-    """`StandardAuthorizer` turns [ACLs](acls.md) on."""
+    """`StandardAuthorizer` turns ACLs on."""
     super_users: str = ""
     """Principals that may do everything, as `User:NAME;User:NAME`. Without ACLs, only they may change users."""
     allow_everyone_if_no_acl_found: bool = False
