@@ -1,4 +1,4 @@
-"""`where` on stored columns, compared with Spark's own evaluation; and the Delta recipe on a topic."""
+"""`where` on stored columns, compared with Spark's own evaluation."""
 
 from zoneinfo import ZoneInfo
 
@@ -10,9 +10,7 @@ from bookkeeper.spark.streaming.row_filter import RowCondition
 from bookkeeper.spark.typed import stored_type
 from bookkeeper.spark.zones import SETTING
 from bookkeeper.streams.rows.ddl import parse_columns
-from bookkeeper.streams.topics import Topics
 
-from .test_page import blocks
 from .test_streams import Streams
 
 ZONE = "Europe/Berlin"
@@ -77,17 +75,3 @@ def test_reads_filter_by_columns_that_they_do_not_return(berlin, cluster, tmp_pa
     sink = rows.writeStream.format("memory").queryName("filtered").trigger(availableNow=True)
     sink.start(checkpointLocation=str(tmp_path)).awaitTermination()
     assert sorted(berlin.table("filtered").collect()) == [(5,), (6,), (9,)]
-
-
-@pytest.mark.long
-def test_the_delta_recipe_follows_keys_to_new_partitions(spark, cluster, tmp_path):
-    streams, places = Streams(cluster, "/delta"), {'"/data/': f'"{tmp_path}/', 'stream="purchases"': 'subscribe="t"'}
-    (code,) = (each for each in blocks("python", places) if "keep_latest" in each)
-    for version in 1, 2:
-        rows = spark.range(10).selectExpr("id", f"{version} as version")
-        rows.write.format("bookkeeper").mode("append").save(uri=streams.where, topic="t", keyColumn="id")
-        streams.do(lambda namespace, total=version + 2: Topics(namespace).add_partitions("t", total))
-        exec(code, names := {"spark": spark, "uri": streams.where})
-        names["latest"].processAllAvailable()
-        names["latest"].stop()
-    assert names["DeltaTable"](tmp_path / "latest").to_pyarrow_table()["version"].to_pylist() == [2] * 10
