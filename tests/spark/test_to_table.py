@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+import textwrap
 from decimal import Decimal
 from pathlib import Path
 
@@ -35,8 +36,9 @@ def pipeline(spark, cluster, tmp_path):
 
 
 def test_the_manuals_examples(spark, cluster, pipeline, tmp_path):
-    page = PAGE.replace("/data/", f"{tmp_path}/")
-    text, append, job = re.search(r"printf '(.*)' \| bookkeeper (.*)\nbookkeeper (.*)", page).groups()
+    page = re.sub(r"distributedlog-[^\"]+|/tmp/", lambda at: f"{tmp_path}/" if at[0] == "/tmp/" else pipeline.uri, PAGE)
+    text, append = re.search(r"printf '(.*)' \| bookkeeper (.*)", page).groups()
+    job = re.search(r"bookkeeper (spark to-table menu .*)", page)[1]
     env = {"BOOKKEEPER_URI": cluster.uri, "BOOKKEEPER_NAMESPACE": pipeline.uri}
     lines = text.encode().decode("unicode_escape").encode()
     subprocess.run([sys.executable, "-m", "bookkeeper", *append.split()], input=lines, env=os.environ | env, check=True)
@@ -44,9 +46,12 @@ def test_the_manuals_examples(spark, cluster, pipeline, tmp_path):
     assert result.stdout.startswith("3 records stored, 0 behind; 1 batch"), result.output
     assert "the column price (double) was added" in result.stderr
     assert rows(tmp_path / "menu", "_key, price, organic") == [(b"cake", 5, None), (b"tea", 4.5, True)]
+    reading = textwrap.dedent(re.search(r"<<'END'\n(.*?) +END\n", page, re.DOTALL)[1])
+    printed = subprocess.run([sys.executable, "-"], input=reading, stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert re.search(r"tea.* 4\.5 +True", printed), printed
 
     (code,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    exec(code, {"spark": spark, "uri": pipeline.uri})
+    exec(code, {})
     assert rows(tmp_path / "prices", "price") == [(Decimal(price),) for price in ("3.00", "5.00", "4.50")]
 
 

@@ -149,7 +149,8 @@ def register_views(
     """Register a namespace's streams as temporary SQL views, and return the stream of each view.
 
     A view keeps the records and columns that it first read. Call again to refresh all views, add those of new streams
-    and drop those of deleted ones.
+    and drop those of deleted ones. `INSERT INTO` works for a view of a typed stream without read options. SQL can also
+    create a view: `CREATE TEMPORARY VIEW entries USING bookkeeper OPTIONS (uri '...', ledgers 'all')`.
 
     - `pattern`: a regular expression for the full names of the streams.
     - `prefix`: precedes each stream's name in the name of its view.
@@ -209,6 +210,8 @@ def export_stream(
     - `append`: add the new records to a finished export.
     - `resume`: redo an interrupted export. Its files move to `_interrupted/`.
     - `options`: read options.
+
+    The files also hold each record's sequence id, time, key and headers. Intervals become `bigint` microseconds.
 
     Raises the errors of `export`, and `StreamNotFoundError`.
     """
@@ -355,7 +358,12 @@ def to_table(
     - `retry_timeout`: the seconds for which an outage is retried. Default: five minutes; with `follow`, a day.
     - `stop`: an event that ends the job after its current batch.
     - `on_progress`: called with the report so far, before and after each batch.
-    - `options`: options of a streaming read, such as `startingOffsets` and `maxBytesPerTrigger`.
+    - `options`: options of a streaming read. Here `startingOffsets` defaults to `earliest`, `maxBytesPerTrigger` to
+      `512m`, `targetPartitionBytes` to `16m` and `failOnSourceChange` to true. `sourceId` names the job's subscriber.
+
+    Small integers of typed rows become `int`, and intervals microseconds. An Avro value that is not a record is the
+    column `value`. Protobuf's `Timestamp` and wrappers become scalars, and its enums their names. Delta's log keeps
+    commits for two days, or for a day beyond a longer `history` with which the table was created.
 
     Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record or a failed task.
     """
@@ -550,6 +558,10 @@ def scrub(
     - `state`: a shared directory for progress and results. An interrupted scrub resumes from it.
     - `options`: read options.
 
+    A replica's status is `ok`, `digest_mismatch`, `missing`, `divergent` (valid, but unlike the majority), `unreadable`
+    (a read error) or `unreachable`. An entry is `underreplicated` with fewer good replicas than the write quorum, and a
+    `gap` if all bookies responded and none has one. A ledger that disappears during the scrub is `deleted`.
+
     Raises `OptionError`, and `JobError` if an unfinished scrub in `state` used different options.
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
@@ -597,7 +609,9 @@ def mend(
     - `apply`: with False, change nothing and return the plan.
     - `options`: read options.
 
-    Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
+    Safe alongside autorecovery. The statuses `mended`, `moved` (to another bookie) and `superseded` (no longer needed)
+    mean success. After `marked` (an unreachable bookie) and `failed`, the ledger is marked under-replicated. `locked`
+    means that another process is repairing it, and `lost` that no bookie returned a good replica.
     """
     parsed = replace(_parse(uri, "all", options), as_admin=True)
     from .jobs import replica_repair as job
@@ -612,7 +626,10 @@ def mend(
 def usage(
     spark: SparkSession, uri: str, ledgers: str | int = "all", *, on_progress: OnProgress | None = None, **options: Any
 ) -> UsageReport:
-    """Report storage use by ledger and bookie. `options` are read options; passwords come from the metadata."""
+    """Report storage use by ledger and bookie, excluding indexes, journals and space that awaits compaction.
+
+    `options` are read options; passwords come from the metadata.
+    """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import usage as job
 

@@ -83,14 +83,18 @@ SECTIONS = (
         "columns": (LIST, None, "Columns to read; `.schema(...)` also works. Spark does not prune them by itself"),
     }),
     Section("Reading ledgers or streams", Operation.LEDGERS | Operation.STREAMS, "", {
-        "where": (TEXT, None, "A [filter](spark.md#filters) that limits what is read"),
+        "where": (TEXT, None, "A [filter](spark.md#filters) on `ledger_id` and `entry_id` of ledgers, or on `txid`, "
+                  "`timestamp`, `sequence_id` and `segment` of streams. Stored columns such as `address.city` also "
+                  "take `!=`, `not in`, `not between` and `is [not] null`; put one with those four names in backticks. "
+                  "A query may change its filter on restart, and its trigger limits count unfiltered records"),
         "password": (TEXT, "", "Ledger password"),
         "passwordFile": (TEXT, None, "Instead of `password`: a file with it, on the driver and every executor"),
         "failOnDataLoss": (BOOLEAN, "true", "`false` skips deleted, truncated and lost data with a warning in the log. "
                            "Unreachable bookies and unreadable archive files still fail the query"),
         "targetPartitionBytes": (SIZE, "128m", "Payload per task, at most"),
-        "minPartitions": (COUNT, None, "Minimum number of tasks, given enough entries. The [default](spark.md#tasks) "
-                          "grows with the size of the read"),
+        "minPartitions": (COUNT, None, "Minimum number of tasks, given enough entries. Unless you set this option, "
+                          "`targetPartitionBytes` or `maxBytesPerSecond`, a read gets a task per 4 MiB, up to the "
+                          "number of its streams or the driver's cores. A large one gets a task per 32 MiB, up to 256"),
         "maxRecordsPerPartition": (COUNT, None, "Maximum entries per task; for streams, estimated records"),
         "maxBatchBytes": (SIZE, "4m", "Size of an Arrow batch, at most `64m`; one entry may exceed it"),
         "maxBatchRows": (COUNT, "65536", "Maximum rows in an Arrow batch"),
@@ -115,7 +119,8 @@ SECTIONS = (
         "txidAsTimestamp": (BOOLEAN, "true", "Set `false` if transaction ids are not times"),
         "readFrom": (_one_of("auto", "ledger", "archive"), "auto", "For offloaded segments: `auto` prefers the ledger, "
                      "`archive` prefers the file, `ledger` ignores files"),
-        "startingTimestamp": (INTEGER, None, "Start at the first record at or after this time, in epoch milliseconds"),
+        "startingTimestamp": (INTEGER, None, "Start at the first record at or after this time, in epoch milliseconds. "
+                              "In a keyed stream, whose times have no order, a batch read scans for all matching rows"),
         "startingOffsetsByTimestamp": (TEXT, None, 'The same per stream: `{"clicks": 1700000000000}`'),
         "startingTxid": (INTEGER, None, "Start at the first record with at least this transaction id"),
         "startingOffsetsByTimestampStrategy": (_one_of("error", "latest"), "error",
@@ -123,17 +128,19 @@ SECTIONS = (
     }),
     Section("Starting offsets", Operation.STREAMS | Operation.QUERIES, "requires the stream option or readStream", {
         "startingOffsets": (TEXT, None, "`earliest` (the default for `read`), `latest` (for `readStream`), or "
-                            "[positions](spark.md#positions). Of several starting options, the first listed wins"),
+                            '[positions](spark.md#streams) such as `{"clicks": "1/0/2990"}` or the `endOffset` in a '
+                            'progress report. For ledgers, entry ids: `{"5": 17}`. Of several starting options, the '
+                            "first listed wins"),
     }),
     Section("Ending offsets", Operation.STREAM_BATCH, "requires the stream option and read; a query has no end", {
         "endingTimestamp": (INTEGER, None, "Exclusive end of a batch read of streams, in epoch milliseconds"),
         "endingOffsetsByTimestamp": (TEXT, None, "The same per stream"),
         "endingTxid": (INTEGER, None, "Exclusive end as a transaction id"),
-        "endingOffsets": (TEXT, "latest", "Exclusive end as [positions](spark.md#positions)"),
+        "endingOffsets": (TEXT, "latest", "Exclusive end as [positions](spark.md#streams)"),
     }),
     Section("Streaming reads", Operation.QUERIES, "valid only with readStream", {
         "maxRecordsPerTrigger": (COUNT, None, "Maximum records per batch, over all streams"),
-        "maxEntriesPerTrigger": (COUNT, None, "Maximum entries per batch"),
+        "maxEntriesPerTrigger": (COUNT, None, "Maximum entries per batch, counting those that compaction has removed"),
         "maxBytesPerTrigger": (SIZE, None, "Maximum bytes per batch"),
         "minEntriesPerTrigger": (COUNT, None, "Entries to wait for, except in a run's first batch and `availableNow`"),
         "maxTriggerDelay": (DURATION, "15min", "The longest wait for `minEntriesPerTrigger`"),
@@ -156,19 +163,23 @@ SECTIONS = (
         "entriesTo": (INTEGER, None, "Last entry id to read in each ledger, inclusive"),
         "passwords": (TEXT, "given", '`metadata` takes them from the ledger metadata. With `{"5,10-20": "a", "30-": '
                       '"b"}`, the first match wins and `password` covers the rest'),
-        "openLedgers": (_one_of("lac", "skip", "recover"), "lac", "`lac` reads up to the last add confirmed, `skip` "
-                        "omits open ledgers, `recover` **fences the writer** and closes the ledger"),
+        "openLedgers": (_one_of("lac", "skip", "recover"), "lac", "`lac` reads up to the last add confirmed, which "
+                        "includes an idle writer's last entry after `explicitLacInterval`. `skip` omits open ledgers, "
+                        "and `recover` **fences the writer** and closes the ledger"),
         "verify": (_one_of("one", "all"), "one", "`all` reads and checks every replica"),
     }),
     Section("Metadata tables", Operation.TABLES, "metadata tables support read, not readStream", {
         "table": (_one_of("ledgers", "fragments", "bookies", "streams", "segments", "sinks"), None,
-                  "The [metadata table](spark.md#metadata-as-tables) to read"),
+                  "The [metadata table](spark.md#metadata-as-tables) to read. The first three need the metadata "
+                  "service URI, and the others the namespace URI. The first two accept a selection of ledgers"),
     }),
     Section("All writes", Operation.WRITES, "", {
-        "stream": (TEXT, None, "Target for rows that name no stream"),
-        "topic": (TEXT, None, "Instead of `stream`: a [topic](spark.md#topics)"),
+        "stream": (TEXT, None, "Target for rows that name no stream. It overrides a column that comes unchanged from a "
+                   "source. If a topic has this name, the whole topic is the target"),
+        "topic": (TEXT, None, "Instead of `stream`: a [topic](spark.md#topics). It overrides a `topic` column. A "
+                  "missing topic is created with one partition"),
         "delivery": (_one_of("exactly-once", "at-least-once"), "exactly-once",
-                     "`at-least-once` gives [low-latency appends](spark.md#low-latency-appends)"),
+                     "`at-least-once` gives [low-latency appends](spark.md#low-latency-appends), and cannot overwrite"),
         "rowMode": (_one_of("auto", "native", "typed", "kafka"), "auto", "`auto` writes typed rows unless the columns "
                     "are just those of a record. `typed` and `native` force either, and `kafka` ignores extra columns"),
         "createStreams": (BOOLEAN, "true", "Create missing streams"),
@@ -194,15 +205,70 @@ SECTIONS = (
         "sinkId": (TEXT, None, "Name under which committed batches are recorded; by default the query's id"),
         "epoch": (INTEGER, None, "Batch number for `df.write`, with `sinkId`. A [replay](spark.md#replays) writes "
                   "nothing; a lower number is an error"),
-        "fingerprint": (TEXT, None, "With `epoch`: text that identifies the batch's input"),
+        "fingerprint": (TEXT, None, "With `epoch`: text that identifies the batch's input. The rows are then not "
+                        "compared, so **it must change whenever the input does**"),
         "skipEpoch": (INTEGER, None, "Discard this batch number without a comparison if it is the last one committed"),
-        "strictReplay": (BOOLEAN, "true", "If `false`, equal row counts can identify a replay"),
+        "strictReplay": (BOOLEAN, "true", "If `false`, equal row counts can identify a [replay](spark.md#replays). No "
+                         "effect in `update` mode on Spark Connect"),
         "sinkIdReset": (BOOLEAN, "false", "Take over a `sinkId`. `df.write` then writes anything but a replay of the "
                         "last batch, so set it only once"),
         "mergeTargetBytes": (SIZE_OR_ZERO, "16m", "Merge smaller task outputs into one segment; `0` disables merging"),
         "mergeMaxBytes": (SIZE, "64m", "Maximum bytes that the driver copies for merging, per batch"),
     }),
 )  # fmt: skip
+
+INGEST_OPTIONS = {
+    "Choosing files": {
+        "fileKind": "`logs`, `deliveries` or `cumulative`; the checkpoint remembers it. The default, `auto`, compares "
+                    "contents: a moved or copied file is skipped, an extended one continued, an edited one reported, "
+                    "and a new or replaced one stored",
+        "fileIdentity": "With `fileKind=auto`: `path` makes every new path a new file, including copies that earlier "
+                        "runs skipped. `content` stores only the further rows of a file that starts with a stored one",
+        "changedFiles": "`store` stores an edited file in full. `accept` stores the new and corrected rows of a "
+                        "cumulative export. With `fileKind=auto`, `skip` also leaves out a file that seems to be the "
+                        "next log or export",
+        "skipCopies": "With `fileKind=auto`, `false` stores copies of stored files. With `logs`, a rotation with which "
+                      "its log starts counts as a copy from 1 KiB of varied lines on. `true` makes it always one, and "
+                      "`false` only until the log is written to",
+        "settleTime": "How long a file must be unchanged to count as complete. The default is 60 seconds for a file "
+                      "that has grown. For a new one it is zero, or one interval in continuous ingest",
+        "recursiveFileLookup": "`true` reads all subdirectories, and takes no columns from their names",
+        "pathGlobFilter": "A pattern for file names. If it ends in a suffix such as `.tmp`, those files are read too",
+        "basePath": "The directory below which `name=value` adds a column; by default the source",
+        "fileNameOnly": "`true` identifies a file by its name without its directory",
+        "latestFirst": "Order files by modification time: the newest first if `true`, the oldest if `false`",
+        "maxFileAge": "Skip files that are this much older than the newest one. By default there is no limit",
+        "maxFilesPerTrigger": "Maximum files per batch, by default 1,000",
+        "maxBytesPerTrigger": "Maximum bytes per batch, by default `16g`",
+        "cleanSource": "`delete` or `archive` [removes stored files](spark-jobs.md#cleaning-the-source). A file that "
+                       "cannot be removed fails the run that stored it",
+        "sourceArchiveDir": "The target of `cleanSource=archive`, on the source's file system",
+    },
+    "Parsing": {
+        "checkColumns": "`false` stores a file whose columns seem renamed or unrelated, with a warning",
+        "encoding, charset": "A legacy encoding, such as `windows-1252`. For mixed encodings, run once for each, with "
+                             "the same checkpoint and a `pathGlobFilter`",
+        "lineSep": "Text and JSON: the line separator",
+        "wholetext": "Text: `true` stores each file as one record",
+        "multiLine": "JSON: whether values span lines. By default this is detected",
+        "allowNonNumericNumbers": "JSON: `true` accepts `NaN` and infinities",
+        "header": "CSV: `true` matches columns by name, ignoring case. Otherwise they are named by the schema, or "
+                  "`_c0`, `_c1` and so on. The checkpoint remembers it",
+        "sep, delimiter": "CSV: the delimiter, by default [detected](spec/streams.md#187-parsing) for each file",
+        "quote, escape": "CSV: the quote character, and the character that escapes it",
+        "comment": "CSV: the character that starts a line to ignore",
+        "skipRows": "CSV: the number of lines to skip at the start of every file",
+        "allowShortRows": "CSV: `true` reads missing last fields as null",
+        "nullValue": "CSV: the text that stands for null",
+        "inferSchema": "CSV: `true` picks types that hold every value, so `01234` stays a string",
+        "ignoreLeadingWhiteSpace, ignoreTrailingWhiteSpace": "CSV: `true` trims the fields",
+        "dateFormat, timestampFormat, timestampNTZFormat": "CSV and JSON: Spark's pattern for top-level columns of "
+                                                           "that type. The default is ISO 8601",
+        "mode, enforceSchema, mergeSchema": "Values other than `FAILFAST`, `false` and `true`, respectively, need "
+                                            "Spark's own reader",
+    },
+}  # fmt: skip
+"""Descriptions of ingest's reader options, which `ReaderOptions` validates. A key may name several options."""
 
 _CATALOG_OPTIONS = ("provider", "owner", "location", "comment", "tblproperties")
 """The options that Spark adds to a catalog table."""
@@ -283,6 +349,13 @@ The options of the [Spark connector](spark.md), generated from `src/bookkeeper/s
 Names are case-insensitive, and lists are comma-separated. [Sizes, rates and durations](configuration.md#units) take
 units such as `64m` and `12h`."""
 
+_INGEST_INTRO = """
+## Ingest
+
+[Ingest](spark-jobs.md#ingest) takes these options with `-o`, or in Python as `reading={...}`. Any other option hands
+the run to [Spark's own reader](spark-jobs.md#sparks-own-reader). So do Hadoop's `.deflate`, `.snappy` and `.lz4`
+formats, Spark-specific Parquet types, and `_metadata` or `input_file_name()` in an expression."""
+
 
 def reference_page() -> str:
     """Return the text of docs/spark-options.md, which lists every option."""
@@ -291,4 +364,8 @@ def reference_page() -> str:
         lines.append(f"\n## {section.title}\n\n| Option | Value | Default | Meaning |\n|---|---|---|---|")
         for name, (kind, default, meaning) in section.options.items():
             lines.append(f"| `{name}` | {kind.label} | {f'`{default}`' if default else ''} | {meaning} |")
+    lines.append(_INGEST_INTRO)
+    for title, options in INGEST_OPTIONS.items():
+        lines.append(f"\n### {title}\n\n| Option | Meaning |\n|---|---|")
+        lines += [f"| `{names.replace(', ', '`, `')}` | {meaning} |" for names, meaning in options.items()]
     return "\n".join(lines) + "\n"

@@ -5,7 +5,18 @@ from functools import partial
 import pytest
 
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.option_table import DURATION, LIST, RATE, SECTIONS, SIZE, TEXT, Operation, OptionValues
+from bookkeeper.spark.jobs.ingestion.reader_options import LISTING, PARSING
+from bookkeeper.spark.option_table import (
+    DURATION,
+    INGEST_OPTIONS,
+    LIST,
+    RATE,
+    SECTIONS,
+    SIZE,
+    TEXT,
+    Operation,
+    OptionValues,
+)
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.tables.schemas import TABLES, TableOptions
@@ -44,6 +55,11 @@ def test_all_options_of_a_type_take_the_same_units(wanted, text, value):
         if kind is wanted
     }
     assert found == {value}
+
+
+def test_every_reader_option_of_ingest_is_described_once():
+    described = [name for group in INGEST_OPTIONS.values() for names in group for name in names.split(", ")]
+    assert sorted(described) == sorted(set(LISTING).union(*PARSING.values()))
 
 
 @pytest.mark.parametrize("table", TABLES)

@@ -193,7 +193,7 @@ def ingest(
     ] = None,
     write_option: Annotated[
         list[str] | None,
-        typer.Option("--write-option", metavar="KEY=VALUE", help="A write option (see docs/spark.md). Repeatable."),
+        typer.Option("--write-option", metavar="KEY=VALUE", help="A write option (docs/spark-options.md). Repeatable."),
     ] = None,
     dry_run: DryRunOption = False,
     follow: Annotated[

@@ -67,7 +67,7 @@ ConfOption = Annotated[
 ]
 OptionOption = Annotated[
     list[str] | None,
-    typer.Option("--option", "-o", metavar="KEY=VALUE", help="A read option (see docs/spark.md). Repeatable."),
+    typer.Option("--option", "-o", metavar="KEY=VALUE", help="A read option (docs/spark-options.md). Repeatable."),
 ]
 VerboseOption = Annotated[bool, typer.Option("--verbose", help="Show Spark's log.")]
 
