@@ -19,7 +19,7 @@ PACKAGE = ROOT / "src" / "bookkeeper"
 GUIDES = (ROOT / "CONTRIBUTING.md", ROOT / "docs" / "architecture.md", ROOT / "docs" / "testing.md")
 """Pages that name source files, relative to the repository or to the package."""
 
-GENERATED = ("commands.md", "settings.md", "interop-results.md")
+GENERATED = ("commands.md", "settings.md", "spark-options.md", "interop-results.md")
 MAX_MANUAL_WORDS = 38_000
 
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
