@@ -3,10 +3,12 @@
 import asyncio
 import errno
 from contextlib import suppress
+from posixpath import dirname
 
 import pytest
 
-from bookkeeper.bookie.offline import relocation
+from bookkeeper.bookie.node.substitutes import stem
+from bookkeeper.bookie.offline import contents, relocation
 from bookkeeper.bookie.offline.salvage import salvage
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
@@ -396,3 +398,30 @@ def test_the_only_copies_return_without_space_for_a_second_copy(engine, share, b
         await writable(s)
 
     play(scenario, bookies=1, settings=SMALL | {"ledgerStorageClass": engine})
+
+
+@pytest.mark.parametrize("by", ["the bookie", "disks remove", "bookieformat"])
+def test_an_operators_folder_is_kept_although_its_name_resembles_that_of_old_files(by):
+    """SEC-37."""
+    folders = ["incoming", "incoming-from-old-host/current", "before-failure-notes", "before-failure-1.bak"]
+    folders += ["substitute-spare/current", f"{stem('/ledgers2')}1.bak"]
+    paths = [f"/ledgers1/{folder}/notes" for folder in folders]
+
+    async def scenario(s):
+        files = s.cluster.bookies["b1"]._runtime.files
+        for path in (*paths, unfinished := "/ledgers1/incoming-0123abcd.tmp/VERSION.part"):
+            files.makedirs(dirname(path))
+            files.write_atomically(path, b"")
+        await s.cluster.stop_bookie("b1")
+        if by == "the bookie":
+            assert await s.cluster.start_bookie("b1")
+            await eventually(lambda: unfinished not in disks(s)[0].names)
+            await asyncio.sleep(60)
+        elif by == "disks remove":
+            await offline(s, relocation.remove_disk, "/ledgers2")
+        else:
+            may_lose(s, "b1")
+            contents.empty((await s.connect("b1")).context.runtime.files, ["/ledgers1"])
+        assert [path for path in paths if path not in disks(s)[0].names] == []
+
+    play(scenario, settings=IMPATIENT)

@@ -56,6 +56,8 @@ _MARK = "lastMark"
 _COMPACTING = ".log.compacting"
 _JOURNAL_ID = re.compile(r"[0-7]?[0-9a-f]{1,15}")
 _LOG = re.compile(r"([0-9a-f]{1,8})\.log")
+_SUBSTITUTE = re.compile(rf"{SUBSTITUTE_PREFIX}[0-9a-f]{{8}}-[0-9]+")
+_OUT_OF_USE = re.compile(rf"{SET_ASIDE_PREFIX}[0-9]+|{INCOMING_PREFIX}(-[0-9a-f]{{8}})?\.tmp")
 _UNFINISHED_LOG = re.compile(r"([0-9a-f]{1,8})\.log\.(?:compacting|([0-9a-f]{1,8})\.compacted)")
 
 
@@ -67,6 +69,16 @@ def current(root: str) -> str:
 def needs_upgrade(names: Sequence[str]) -> bool:
     """Whether `names`, the files directly in a configured directory, show a layout older than BookKeeper 4.1."""
     return any(name == VERSION_FILE or name.endswith((JOURNAL_SUFFIX, INDEX_SUFFIX, LOG_SUFFIX)) for name in names)
+
+
+def is_substitute(name: str) -> bool:
+    """Whether a bookie gives this name to a substitute. A folder with a similar name is the operator's (SEC-37)."""
+    return _SUBSTITUTE.fullmatch(name) is not None
+
+
+def is_out_of_use(name: str) -> bool:
+    """Whether a bookie gives this name to a former `current`, or to an unfinished copy of one."""
+    return _OUT_OF_USE.fullmatch(name) is not None
 
 
 # --- journals ---

@@ -94,6 +94,15 @@ def test_each_file_is_stored_once_through_crashes(job, monkeypatch):
     assert [path.name for path in job.root.glob("ingest/*.json")] == ["state.json"]
 
 
+def test_other_files_in_the_checkpoint_are_kept(job, monkeypatch):
+    monkeypatch.setattr(module, "COMPACT_EVERY", 2)
+    others = ["0.csv", "0.json.bak", "1-copy.json", "rows-of-today.csv", "upload.tmp"]
+    job.run("a")
+    write(job.root / "ingest", dict.fromkeys(others, ""))
+    job.run("abcd")
+    assert {path.name for path in job.root.glob("ingest/*")} == {"lock", "state.json", *others}
+
+
 def test_a_restored_checkpoint_is_refused(job, tmp_path):
     job.run("a")
     job.run("ac", "before publishing")

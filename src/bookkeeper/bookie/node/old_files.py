@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping
 
 from ...metadata.formats.cookie import Cookie
 from ...runtime import Files
-from ..file_names import CURRENT, INCOMING_PREFIX, SET_ASIDE_PREFIX, SUBSTITUTE_PREFIX, current, parse_log_name
+from ..file_names import CURRENT, INCOMING_PREFIX, current, is_out_of_use, is_substitute, parse_log_name
 from .substitutes import cookie_in, same_bookie
 
 
@@ -43,7 +43,7 @@ def old_folders(
     used_roots = {path.rstrip("/") for path in in_use}
     found = _folders(files, root)
     for name in files.listdir(root):
-        if name.startswith(SUBSTITUTE_PREFIX) and (guest := f"{root.rstrip('/')}/{name}") not in used_roots:
+        if is_substitute(name) and (guest := f"{root.rstrip('/')}/{name}") not in used_roots:
             found += _folders(files, guest)
     return [
         path for path in found if path not in used and (cookie_in(files, path) or own).instance_id == own.instance_id
@@ -56,10 +56,10 @@ def has_logs(files: Files, folder: str) -> bool:
 
 def is_old(name: str) -> bool:
     """Whether a name in a configured directory is that of old files, of a copy or of a substitute."""
-    return name.startswith((SET_ASIDE_PREFIX, INCOMING_PREFIX, SUBSTITUTE_PREFIX))
+    return is_out_of_use(name) or is_substitute(name)
 
 
 def _folders(files: Files, root: str) -> list[str]:
     names = files.listdir(root) if files.is_dir(root) else []
-    names = [name for name in names if name == CURRENT or name.startswith((SET_ASIDE_PREFIX, INCOMING_PREFIX))]
+    names = [name for name in names if name == CURRENT or is_out_of_use(name)]
     return [path for name in reversed(names) if files.is_dir(path := f"{root.rstrip('/')}/{name}")]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ...runtime import Files
-from ..file_names import CURRENT, SUBSTITUTE_PREFIX, current, needs_upgrade
+from ..file_names import CURRENT, current, is_substitute, needs_upgrade
 
 
 def files_below(files: Files, path: str) -> Iterator[str]:
@@ -36,6 +36,6 @@ def empty(files: Files, roots: Sequence[str]) -> None:
     """Remove the data in these directories, durably. Blocks. Raises `OSError`."""
     for root in roots:
         names = files.listdir(root) if files.is_dir(root) else []
-        for name in (name for name in names if name == CURRENT or name.startswith(SUBSTITUTE_PREFIX)):
+        for name in (name for name in names if name == CURRENT or is_substitute(name)):
             files.remove_tree(f"{root}/{name}")
             files.fsync_dir(root)

@@ -16,7 +16,7 @@ from ...metadata.bookie_records import BookieRecords
 from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
-from ..file_names import SUBSTITUTE_PREFIX, VERSION_FILE, current
+from ..file_names import SUBSTITUTE_PREFIX, VERSION_FILE, current, is_substitute
 from ..node import copying, dirty, old_files, substitutes
 from ..node.copying import Progress
 from ..node.directories import Directories
@@ -115,7 +115,7 @@ def unused_substitutes(files: Files, cookie: Cookie) -> list[str]:
     found = []
     for host in sorted(named):
         with suppress(OSError):  # another disk may have failed too
-            found += [f"{host}/{name}" for name in files.listdir(host) if name.startswith(SUBSTITUTE_PREFIX)]
+            found += [f"{host}/{name}" for name in files.listdir(host) if is_substitute(name)]
     return [path for path in found if path not in named]
 
 

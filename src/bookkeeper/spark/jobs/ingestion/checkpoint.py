@@ -41,6 +41,7 @@ MAX_NOTES = 10_000
 """How many records may change without a batch before the checkpoint is compacted."""
 MAX_ATTEMPTS = 100
 """How many failed attempts at one batch are kept, in case the sink commits one late."""
+_OWN_NAME = re.compile(r"(state|-?\d+(-notes|-[0-9a-f]{32})?)\.json|rows-[0-9a-f]{32}|\..+\.tmp")
 
 
 @dataclass(frozen=True)
@@ -258,7 +259,9 @@ class Checkpoint:
         return {each.base_name for each in self._entries()}
 
     def _entries(self) -> list[fs.FileInfo]:
-        return list(self._files.get_file_info(fs.FileSelector(self._directory, allow_not_found=True)))
+        """List the checkpoint's own files, so that no others are deleted."""
+        found = self._files.get_file_info(fs.FileSelector(self._directory, allow_not_found=True))
+        return [each for each in found if _OWN_NAME.fullmatch(each.base_name)]
 
     def _read(self, name: str) -> State:
         found = self._load(name)
