@@ -2,6 +2,7 @@
 
 import os
 import re
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -66,3 +67,15 @@ def test_a_broker_reads_its_settings_serves_metrics_and_stops_cleanly(cluster, t
     assert values["broker_group_committed_offset", "g", "t", "0"] == 2
     names = {re.sub("_(count|sum)$", "", name) for name, *_ in values if name.startswith("broker_")}
     assert [name for name in names if f"`{name}`" not in PAGE] == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "code"),
+    [("listeners=PLAINTEXT://127.0.0.1:{port}", 1), ("metrics.address=127.0.0.1:{port}", 1), ("num.partitions=x", 2)],
+)
+def test_a_service_manager_can_tell_a_busy_port_from_invalid_settings(cluster, tmp_path, setting, code):
+    with socket.create_server(("127.0.0.1", 0)) as holder:
+        setting = setting.format(port=holder.getsockname()[1])
+        words = command(cluster, "-X", "listeners=PLAINTEXT://127.0.0.1:0", "-X", setting)
+        ended = subprocess.run(words, env=os.environ | {"NOTIFY_SOCKET": str(tmp_path / "manager")}, timeout=120)
+    assert ended.returncode == code

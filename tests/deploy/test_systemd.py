@@ -156,7 +156,7 @@ def test_separate_services_start_and_recover_from_crashes_and_reboots(site):
 
     host.run("echo metadataTimeoutSec=never >/etc/bookkeeper/security.conf")
     site.check_fails_for_good(maintenance, "bookkeeper-maintenance", "metadataTimeoutSec")
-    assert "Job for bookkeeper-broker.service failed" in host.attempt(broker)[1]
+    site.check_fails_for_good(broker, "bookkeeper-broker", "metadataTimeoutSec")
     host.run("rm /etc/bookkeeper/security.conf")
     host.run(maintenance + broker + "curl --fail 127.0.0.1:9404/ready")
     load = Load(site.outside, f"{ADDRESS}:9092")

@@ -17,7 +17,7 @@ from itertools import chain, count
 from typing import NamedTuple
 
 from .. import Namespace
-from ..errors import BookKeeperError, ConfigurationError, MetadataError, RecordChanged, StreamMetadataError
+from ..errors import BookKeeperError, MetadataError, RecordChanged, StreamMetadataError
 from ..metadata.id_blocks import LAST_INITIAL_BLOCK
 from ..metadata.tree import EphemeralNode
 from ..record_format import RecordFormat
@@ -41,7 +41,7 @@ from ..streams.internal import (
 )
 from .assignment import assign
 from .epochs import LeaderEpoch
-from .errors import Code, KafkaError
+from .errors import Code, KafkaError, StartConflictError
 
 log = logging.getLogger(__name__)
 
@@ -255,7 +255,7 @@ class Cluster:
             if self.active:
                 return
             await self._leave()  # another broker took the same id at the same time
-        raise ConfigurationError("could not get a node id: set node.id")
+        raise StartConflictError("could not get a node id: set node.id")
 
     async def _claim_id(self, stored: Rows) -> Rows:
         """Choose this broker's node id, and return the updated map from broker addresses to node ids. The map includes
@@ -274,7 +274,7 @@ class Cluster:
             unused = (each for each in chain([self.node_id], count(1)) if each >= 0 and each not in used)
             return next(each for each in chain(own, unused) if each not in others)
         if self.node_id in others:
-            raise ConfigurationError(
+            raise StartConflictError(
                 f"node.id {self.node_id} belongs to the broker at {others[self.node_id].address}: choose another id, "
                 "or if that broker has died, wait for its metadata session to end"
             )

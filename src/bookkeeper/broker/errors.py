@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from .. import EndOfStreamError
-from ..errors import BookKeeperError, NotEnoughBookiesError, StreamNotFoundError
+from ..errors import BookKeeperError, ConfigurationError, NotEnoughBookiesError, StreamNotFoundError
 from ..streams.internal import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
@@ -93,6 +93,10 @@ class KafkaError(BookKeeperError):
 
     def fields(self) -> dict[str, object]:
         return {"error_code": self.error_code, "error_message": str(self) or None}
+
+
+class StartConflictError(ConfigurationError):
+    """The broker's address or node id is unavailable. A later start may succeed with the same settings."""
 
 
 class CloseConnection(Exception):

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 from ..admin.metrics.exposition import Exposition, Windows
 from ..admin.metrics.page import METRICS
 from ..admin.metrics.process import process_metrics
-from ..errors import ConfigurationError
 from ..security.tls import expiries
 from ..streams.internal import OFFSETS_TOPIC, Endpoint
 from ..web.messages import Reply, Request, text
 from ..web.routes import Routes
 from ..web.server import AdminServer
+from .errors import StartConflictError
 from .server import Broker
 
 QUANTILE_WINDOW_SECONDS = 60.0
@@ -41,7 +41,7 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
         try:
             await server.start(host.strip("[]"), int(port), "change metrics.address")
         except OSError as error:
-            raise ConfigurationError(error.strerror) from error
+            raise StartConflictError(error.strerror) from error
         yield Endpoint(host.strip("[]"), server.port)
     finally:
         await server.close()

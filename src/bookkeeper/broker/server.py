@@ -11,7 +11,6 @@ from types import TracebackType
 from typing import Self
 
 from .. import Namespace
-from ..errors import ConfigurationError
 from ..runtime import TaskScope
 from ..security.tls import TlsContext
 from ..streams.internal import Endpoint
@@ -23,6 +22,7 @@ from .cluster import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration, Listener
 from .connection import Connection, Handler, Service
 from .coordinator import Coordinators
+from .errors import StartConflictError
 from .fetch import ConsumerApis
 from .group_apis import GroupApis
 from .log import ArchiveCursors
@@ -152,7 +152,7 @@ class Broker:
             factory = partial(Connection, self.service, listener)
             socket = await self.runtime.network.listen(None if wildcard else listener.host, listener.port, factory)
         except OSError as error:
-            raise ConfigurationError(
+            raise StartConflictError(
                 f"cannot listen on {Endpoint(listener.host, listener.port)} ({error.strerror or error}): choose "
                 "another address or port"
             ) from error

@@ -13,10 +13,11 @@ import typer
 
 from .. import Namespace
 from ..errors import ConfigurationError
+from ..processes import notification
 from ..properties import Properties, read_text
 from ..runtime import Runtime
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
-from .output import failing_on, print_line, print_ready
+from .output import EXIT_ERROR, EXIT_USAGE, failing_on, print_line, print_ready
 from .session import stoppable
 from .stream.common import NamespaceOptions
 
@@ -54,10 +55,13 @@ def broker(
 
     async def serve(namespace: Namespace, runtime: Runtime) -> None:
         from ..broker import Broker
+        from ..broker.errors import StartConflictError
 
         logging.getLogger("kazoo").setLevel(logging.WARNING)
         runtime.keep_freed_memory()
-        with stoppable(signal.SIGHUP) as stop:
+        # A service manager must retry a busy port, but not invalid settings, so it needs two exit codes.
+        conflict_code = EXIT_ERROR if notification.VARIABLE in os.environ else EXIT_USAGE
+        with stoppable(signal.SIGHUP) as stop, failing_on(StartConflictError, conflict_code):
             async with contextlib.AsyncExitStack() as stack:
                 server = Broker(namespace, config)
                 if config.metrics_address:
