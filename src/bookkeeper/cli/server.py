@@ -119,6 +119,7 @@ def bookie(
         fail("no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>", ExitCode.INVALID_CONF)
     config = _settings(sources, **overrides)
     with _invalid_settings():
+        sources.require_one_bookie()
         check_data_is_not_elsewhere(sources, config, overrides)
     if instances is None:
         raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config))))

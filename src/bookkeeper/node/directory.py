@@ -21,6 +21,7 @@ from ..errors import ConfigurationError
 from ..properties import escape
 from ..record_format import RecordFormat, Style
 from ..runtime import Files
+from ..settings.sources import NODE_HEADER
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,7 @@ class NodeDirectory:
 
         The file is overwritten in place, so that a node can still start when its disk is full.
         """
-        lines = ["# Written at every start of the node. To change a setting, use its --conf or --set."]
+        lines = [NODE_HEADER]
         for key, value in settings.items():
             lines.append(f"{key}={value if key == 'zkAuth' else escape(value)}".replace("${", "${dollar:-$}{"))
         path = self.conf / name

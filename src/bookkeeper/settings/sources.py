@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from ..config import BOOKIE_KEYS, ServerConfiguration
+from ..errors import ConfigurationError
 from ..properties import Properties, read_text
+
+NODE_HEADER = "# Written at every start of the node. To change a setting, use its --conf or --set."
+"""The first line of the settings files in a node's directory."""
+
+_NOT_OF_A_BOOKIE = ("node.conf", "autorecovery.conf")
 
 
 class SettingsSources:
@@ -27,6 +33,14 @@ class SettingsSources:
     def empty(self) -> bool:
         """Whether there is neither a settings file nor an environment variable that is a setting."""
         return self.path is None and not self.values
+
+    def require_one_bookie(self) -> None:
+        """Raise `ConfigurationError` for a file of a node that does not describe one of its bookies."""
+        if self.path and self.path.name in _NOT_OF_A_BOOKIE and self.text.startswith(NODE_HEADER):
+            raise ConfigurationError(
+                f"{self.path} has the settings that a node's processes share, but this command works on one bookie: "
+                f"pass --conf {self.path.with_name('bookie-1.conf')}, then bookie-2.conf and so on"
+            )
 
     def relocated(self) -> list[str]:
         """Return the cluster, address and directory keys for which environment variables override the settings file."""

@@ -16,6 +16,7 @@ from bookkeeper.node.plan import NodeOptions, make_plan
 from bookkeeper.node.status import merge
 from bookkeeper.processes.notification import notify_ready
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.cli import command
 
 TIB = 1 << 40
 URI = "etcd://host1:2379/ledgers"
@@ -176,3 +177,26 @@ def test_readiness_is_reported_once(monkeypatch):
         assert manager.recv(100) == b"READY=1"
         with pytest.raises(BlockingIOError):
             manager.recv(100)
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        ("disks add", 2),
+        ("disks remove /mnt/a", 2),
+        ("disks restore /mnt/a", 2),
+        ("disks repair-cookie", 2),
+        ("disks unpack-fences", 2),
+        ("shell bookieformat", 2),
+        ("shell bookiesanity", 2),
+        ("shell listfilesondisc -txn", 2),
+        ("shell updateledgers -b ip", 2),
+        ("bookie", 1),
+    ],
+)
+async def test_commands_for_one_bookie_refuse_the_shared_settings(plan, directory, words, code):
+    Members(plan(), "host1", {}).all()
+    for name in ("node.conf", "autorecovery.conf"):
+        refused = await command(*words.split(), "--conf", directory.conf / name, code=code)
+        assert f"--conf {directory.conf}/bookie-1.conf" in refused.output
+    assert os.listdir(directory.path) == ["conf"]

@@ -11,8 +11,9 @@ from ...bookie.file_names import CURRENT
 from ...bookie.node import substitutes
 from ...bookie.node.directories import Directories
 from ...config import ServerConfiguration
+from ...errors import ConfigurationError
 from ...runtime.disk.files import RealFiles
-from ..output import EXIT_USAGE, fail
+from ..output import EXIT_USAGE, fail, failing_on
 from ..settings import Sources
 
 _HEX = re.compile("[0-9a-fA-F]{1,16}")
@@ -41,6 +42,8 @@ def required(sources: Sources) -> Sources:
     """Return the bookie's settings, or exit if the user gave none, as the defaults could point to the wrong bookie."""
     if sources.empty:
         fail("no bookie settings: pass --conf with the bookie's bk_server.conf, or set BOOKIE_CONF", EXIT_USAGE)
+    with failing_on(ConfigurationError):
+        sources.require_one_bookie()
     return sources
 
 

@@ -12,7 +12,7 @@ import typer
 
 from ...administration import BookieState, Progress, Renamed
 from ...bookie.node.identity import identify
-from ...errors import IllegalOpError
+from ...errors import ConfigurationError, IllegalOpError
 from ...types import BookieId
 from ..options import JavaForceOption, JsonOption, bookie_ids, duration_option, java_option
 from ..output import (
@@ -20,6 +20,7 @@ from ..output import (
     EXIT_USAGE,
     confirm_on_terminal,
     fail,
+    failing_on,
     print_error,
     print_notice,
     print_result,
@@ -94,6 +95,8 @@ def updateledgers(
     if kind not in ("hostname", "ip"):
         fail("Invalid option value for bookieId: expected hostname or ip", EXIT_USAGE)
     by_name = kind == "hostname"
+    with failing_on(ConfigurationError):
+        cluster.sources.require_one_bookie()
     config = cluster.settings()
     if config.useHostNameAsBookieID != by_name:
         wanted = f"useHostNameAsBookieID={str(by_name).lower()}"
