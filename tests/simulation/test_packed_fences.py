@@ -258,7 +258,9 @@ async def interrupt_until_done(s, command, after_crash):
 
 
 @ENGINES
-def test_adding_a_disk_moves_the_fences(engine):
+def test_adding_a_disk_moves_the_fences(engine, monkeypatch):
+    monkeypatch.setattr("bookkeeper.bookie.expansion.ledgers.BATCH_FENCES", 3)
+
     async def script(s):
         async def expand(runtime, config):
             driver = s.cluster.tool_driver(runtime)
@@ -270,7 +272,8 @@ def test_adding_a_disk_moves_the_fences(engine):
         await interrupt_until_done(s, expand, lambda: asyncio.sleep(0))
         await s.restart()
         await s.check_fenced()
-        assert (s.packed, (await s.ask(read(s.ids[3], 0)))[0].status) == (COUNT, m.Status.EOK)
+        packed = COUNT - (engine == DB)  # the record of the moved ledger replaces its packed fence
+        assert (s.packed, (await s.ask(read(s.ids[3], 0)))[0].status) == (packed, m.Status.EOK)
 
     Joined(engine).play(script)
 

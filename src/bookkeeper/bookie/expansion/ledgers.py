@@ -8,21 +8,23 @@ directories wait for each other, ledgers take a detour through the emptiest.
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, CorruptStorageError, NoWritableLedgerDirError
 from ...runtime import Runtime
-from ...types import MAX_LEDGER_ID
 from ..file_names import current
 from ..node.directories import Directories
 from ..storage.db_storage import DbLedgerStorage
 from ..storage.gc.collector import GarbageCollector
 from ..storage.gc.policy import Pressure
+from ..storage.index.fences import Fence, PackedFences
 from ..storage.partition import Partition
 from ..storage.reserve import MAX_SHARE
 from ..storage.storage import LedgerStorage
@@ -32,6 +34,9 @@ log = logging.getLogger(__name__)
 READ_ENTRIES, READ_BYTES = 1024, 1 << 20
 BATCH_LEDGERS = 1000
 """The number of ledgers that storage expansion copies between directories before each flush."""
+
+BATCH_FENCES = 50_000
+"""The number of packed fences that storage expansion examines before each flush. Their blocks have about 250 kB."""
 
 USABLE_SHARE = 0.9
 """The share of a disk's free space that storage expansion may fill with ledgers, leaving room for the index."""
@@ -83,7 +88,6 @@ async def move_ledgers(
     collector = GarbageCollector(runtime, ServerConfiguration(), storage.directories, None)
     collector.set_pressure(Pressure.READ_ONLY)
     try:
-        await _move_fences(storage)
         pending = await _misplaced(storage, len(storage.directories))
         count, size, done, compacted = len(pending), sum(move.size for move in pending), 0, False
         detoured: set[int] = set()
@@ -102,24 +106,32 @@ async def move_ledgers(
             progress("the remaining entries out of half-empty logs")
             await collector.collect()
             compacted = True
+        await _move_fences(storage, progress)  # last, because a full directory has now gained space
         return size
     finally:
         await collector.close()
         await storage.close()
 
 
-async def _move_fences(storage: LedgerStorage) -> None:
-    """Add each packed fence to its ledger's directory, and remove the original once that is durable."""
-    count, before = len(storage.directories), storage.packed_fences()
-    for packed in before:
-        for batch in packed.batches():
-            storage.pack_fences(batch)
-    await storage.flush()
-    for number, (directory, packed) in enumerate(zip(storage.directories, before, strict=True)):
-        for ledger_id in packed.between(0, MAX_LEDGER_ID + 1):
-            if ledger_id % count != number:
-                directory.index.delete_packed(ledger_id)
-    await storage.flush()
+async def _move_fences(storage: LedgerStorage, progress: Callable[[str], None]) -> None:
+    """Add each packed fence to its ledger's directory, and remove the original once that is durable.
+
+    A batch is a range of ids across all directories, which bounds the number of blocks that it changes in each.
+    """
+
+    def located(number: int, packed: PackedFences) -> Iterator[tuple[Fence, int]]:
+        return ((fence, number) for block in packed.batches() for fence in block)
+
+    count = len(storage.directories)
+    fences = heapq.merge(*itertools.starmap(located, enumerate(storage.packed_fences())))
+    while batch := list(itertools.islice(fences, BATCH_FENCES)):
+        progress(f"the fence of ledger {batch[0][0][0]}")
+        misplaced = [(fence, number) for fence, number in batch if fence[0] % count != number]
+        storage.pack_fences([fence for fence, _ in misplaced])
+        await storage.flush()
+        for fence, number in misplaced:
+            storage.directories[number].index.delete_packed(fence[0])
+        await storage.flush()
 
 
 def _target(storage: LedgerStorage, move: _Move) -> Partition:

@@ -9,6 +9,7 @@ import pytest
 from bookkeeper.bookie.expansion.procedure import expand_storage
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
+from bookkeeper.bookie.storage.index import fences
 from bookkeeper.errors import ConfigurationError, CorruptStorageError, InvalidCookieError
 from bookkeeper.metadata import open_driver
 from bookkeeper.protocol.messages import Status
@@ -37,12 +38,13 @@ class Host:
 
     def __init__(self, root, engine=DB, size=1000):
         self.root, self.engine, self.payload = root, engine, b"x" * size
+        self.log_size = 5 * size
         self.disks = [root / name for name in "abc"]
         self.runtime = runtime_with_disks(dict.fromkeys(self.disks, 64 * MB))
 
     def settings(self, names):
         paths = [str(self.root / name) for name in names]
-        return {"ledgerDirectories": paths, "ledgerStorageClass": self.engine, "logSizeLimit": 5 * len(self.payload)}
+        return {"ledgerDirectories": paths, "ledgerStorageClass": self.engine, "logSizeLimit": self.log_size}
 
     def bookie(self, names, **settings):
         return running_bookie(self.root, self.runtime, **self.settings(names), **settings)
@@ -190,3 +192,27 @@ async def test_index_file_engines_accept_a_directory_at_startup(tmp_path, caplog
     with caplog.at_level("INFO"):
         await host.check(allowStorageExpansion=True)
     assert "no data from an earlier run" not in caplog.text
+
+
+@pytest.mark.long
+async def test_packed_fences_leave_full_disks_in_bounded_batches(tmp_path, monkeypatch):
+    """A disk's fences do not fit into its reserve, because each ledger has its own password."""
+    host, batches, write = Host(tmp_path, size=MB), [], fences.write
+    packed = [(i, 5, i.to_bytes(fences.KEY_SIZE)) for i in range(1, 140_000)]
+    host.log_size = MB  # so that moving a ledger frees whole logs
+    await host.populate()
+    async with host.bookie("ab") as bookie:
+        bookie.storage.pack_fences(packed)
+    for disk in host.disks[:2]:
+        host.runtime.files.fill(disk)
+
+    def measured(store, changes):
+        batches.append(fences.stored_size(changes))
+        write(store, changes)
+
+    monkeypatch.setattr(fences, "write", measured)
+    await host.expand()
+    assert max(batches) < MB
+    async with host.bookie("abc") as bookie:
+        found = [[fence for block in each.batches() for fence in block] for each in bookie.storage.packed_fences()]
+    assert found == [packed[2::3], packed[0::3], packed[1::3]]
