@@ -3,10 +3,11 @@
 import asyncio
 import json
 import signal
+import socket
 import subprocess
 import sys
 import tracemalloc
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 
 import pytest
 from hypothesis import given
@@ -40,7 +41,7 @@ from tests.support.certificates import Pki
 from tests.support.etcd import QUICK_ELECTION, Etcd, EtcdUnderTest, connection_of
 from tests.support.fake_bookie import fake_cluster
 from tests.support.metadata_stores import LONG_MS, ledger
-from tests.support.waiting import until
+from tests.support.waiting import LONG_SECONDS, until
 
 
 @pytest.fixture
@@ -432,6 +433,29 @@ async def test_the_session_and_watches_move_to_another_member(tmp_path, how):
             assert await driver.underreplication.is_locked(lock.ledger_id)
     finally:
         await asyncio.gather(*(member.kill() for member in members))
+
+
+@contextmanager
+def unreachable_address():
+    """Yield an address whose connection attempts get no response, like those to a machine without power."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server, socket.create_connection(server.getsockname()):
+        yield f"127.0.0.1:{server.getsockname()[1]}"  # the kernel drops further attempts, since the backlog is full
+
+
+async def test_watches_leave_a_member_that_they_are_still_connecting_to(store):
+    async with opened(store.uri, zkTimeout=4000) as driver, aclosing(driver.tree.watch("/a")) as watch:
+        assert await anext(watch) is None
+        connection, events = connection_of(driver), []
+        driver.add_session_listener(events.append)
+        with unreachable_address() as dead:
+            connection._hosts = [*connection._hosts, dead]
+            connection._fail_over(connection._channel, "the leader has changed")
+            await until(lambda: SessionEvent.CONNECTED in events, "the return to the first member")
+            async with opened(store.uri) as other:
+                await other.tree.create("/a", b"x")
+                assert (await anext(watch)).data == b"x"  # this one can come from the reread after a reconnect
+                await other.tree.delete("/a")
+                assert await asyncio.wait_for(anext(watch), LONG_SECONDS) is None
 
 
 FORK = """
