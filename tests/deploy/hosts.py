@@ -56,9 +56,15 @@ class Host:
         (etc / "resolv.conf").touch()
         self._image = self.home / "disk.img"
         if file_system:
-            with self._image.open("xb") as image:
-                image.truncate(DISK_BYTES)
-            subprocess.run([require(f"mkfs.{file_system}"), "-q", *FORMAT[file_system], self._image], check=True)
+            self.new_disk()
+
+    def new_disk(self):
+        """Give the host, which must be off, an empty disk."""
+        self.discard_disk()
+        with self._image.open("xb") as image:
+            image.truncate(DISK_BYTES)
+        kind = self._file_system
+        subprocess.run([require(f"mkfs.{kind}"), "-q", *FORMAT[kind], self._image], check=True)
 
     def path(self, path):
         """Return the path under which the test sees a file of the running host."""

@@ -27,7 +27,7 @@ def note(text):
 def manual_command(name, containing):
     """Return a command of docs/cluster.md for one host. It runs in the foreground, and takes further arguments."""
     variables = block("cluster.md", "HOST=host1", {"HOST=host1": f"HOST={name}"})
-    command = re.sub(r"(> \S+ 2>&1 )?&\s*$", '"$@"', block("cluster.md", containing))
+    command = re.sub(r"(>> \S+ 2>&1 )?&\s*$", '"$@"', block("cluster.md", containing))
     return "sh", "-c", f"{variables}\nexec {command}", name
 
 
@@ -39,11 +39,12 @@ class Cluster:
         self.load = Load(self.client, ",".join(f"{host.name}:9092" for host in self.hosts))
         self.etcds, self.nodes = {}, {}
 
-    def start_etcd(self, host):
-        self.etcds[host] = host.start_service("etcd", *manual_command(host.name, "etcd --name"))
+    def start_etcd(self, host, *options):
+        self.etcds[host] = host.start_service("etcd", *manual_command(host.name, "etcd --name"), *options)
 
-    def start_node(self, host):
-        self.nodes[host] = host.start_service("node", *manual_command(host.name, "bookkeeper node"), *self._options)
+    def start_node(self, host, *options):
+        command = manual_command(host.name, "bookkeeper node")
+        self.nodes[host] = host.start_service("node", *command, *self._options, *options)
 
     async def boot(self, *hosts):
         """Switch hosts on. As on a real machine, their services start at once and in no order."""
@@ -105,7 +106,7 @@ class Cluster:
 @contextlib.asynccontextmanager
 async def three_hosts(root, *options, file_system="ext4", delay=0.0):
     """Boot a new `Cluster`, whose nodes get further `options`. The logs stay in `root`."""
-    install("etcd-server", "curl")
+    install("etcd-server", "etcd-client", "curl")
     require_hosts(file_system)
     with Network(delay) as network:
         cluster = Cluster(root, network, file_system, options)
