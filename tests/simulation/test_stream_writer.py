@@ -104,6 +104,29 @@ def test_too_few_members_postpone_the_roll():
     simulate(body)
 
 
+@pytest.mark.parametrize("read_only", [2, 3])
+def test_read_only_bookies_do_not_keep_an_idle_segment_from_expiring(read_only):
+    async def body(s, own, other):
+        def set_mode(change):
+            for name in BOOKIES[:read_only]:
+                s.cluster.machine(name).incarnation.context.run(change, s.cluster.bookies[name].state)
+
+        await own.set_policy(StreamPolicy(retention=RetentionPolicy(RetentionMode.AUTO, max_age=60)), "a")
+        async with own.open_writer("a") as writer:
+            await writer.append(b"old")
+            await asyncio.sleep(5)
+            set_mode(lambda state: state.to_read_only("a full disk", manual=True))
+            await asyncio.sleep(150)
+            await own.purge("a")
+            assert not await payloads(own)
+            set_mode(lambda state: state.to_writable("free space", manual=True))
+            await asyncio.sleep(30)
+            assert (await writer.append(b"new")).segment == 2
+        assert (await payloads(own))[-1] == b"new"
+
+    simulate(body)
+
+
 @pytest.mark.parametrize("options", [{}, {"reopen": True, "reopen_timeout": 5}])
 def test_a_failed_writer_releases_its_lock(options):
     async def body(s, own, other):

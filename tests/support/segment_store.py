@@ -88,6 +88,9 @@ class MemorySegmentStore:
         await self.records.change()
         self._seen = self.records.version
 
+    def is_blocked(self, ledger: LedgerWriter) -> bool:
+        return StreamLedgers(self._client, Replication()).is_blocked(ledger)
+
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         await self._own()
         ledger = await self._client.create_ledger(digest=DigestType.CRC32, ensemble_size=3, write_quorum=3)

@@ -155,6 +155,10 @@ class Placement(Protocol):
     def writable(self) -> tuple[BookieId, ...]:
         """The bookies that are known to be writable."""
 
+    @property
+    def read_only(self) -> tuple[BookieId, ...]:
+        """The bookies that are known to be read-only."""
+
     async def changed(self, writable: tuple[BookieId, ...]) -> None:
         """Wait until the writable bookies differ from `writable`."""
 

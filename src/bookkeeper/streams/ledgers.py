@@ -120,6 +120,12 @@ class StreamLedgers:
     def wall_ms(self) -> int:
         return self._client.context.runtime.wall_ms()
 
+    def is_blocked(self, ledger: LedgerWriter) -> bool:
+        """Return whether a ledger has read-only bookies, and too few in the cluster are writable for its ack quorum."""
+        placement, metadata = self._client.context.placement, ledger.metadata
+        has_read_only = any(bookie in placement.read_only for bookie in metadata.last_ensemble[1])
+        return has_read_only and len(placement.writable) < metadata.quorums.ack_quorum
+
     async def reserve_id(self) -> int:
         """Allocate a ledger id without creating the ledger."""
         self.check_open()

@@ -259,6 +259,9 @@ class NamedSegments:
             self._lock.check()
         return await self._loaded()
 
+    def is_blocked(self, ledger: LedgerWriter) -> bool:
+        return self._ledgers.is_blocked(ledger)
+
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Start a segment in a new ledger, and return it with the ledger's writer."""
         head, allocator = await self._owned()

@@ -17,6 +17,7 @@ from .errors import transmit_error
 from .formats.segment import SegmentMetadata
 from .packing import Entry, EntryPacker
 from .policy import WritePolicy
+from .segments import SegmentStore
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +51,10 @@ class SegmentWriter:
     @property
     def has_invisible(self) -> bool:
         return self.packer.last is not None and self.packer.last.entry > self.visible
+
+    def is_stranded(self, store: SegmentStore) -> bool:
+        """Return whether all its records are visible, and read-only bookies keep it from storing further ones."""
+        return self.idle and not self.has_invisible and store.is_blocked(self._ledger)
 
     def check(self) -> None:
         """Raise the error of the first entry that failed."""

@@ -44,6 +44,9 @@ class SegmentStore(Protocol):
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Start a segment in a new ledger, and return it with the ledger's writer."""
 
+    def is_blocked(self, ledger: LedgerWriter) -> bool:
+        """Return whether a ledger has read-only bookies, and too few in the cluster are writable for its ack quorum."""
+
     async def complete(self, segment: SegmentMetadata) -> None:
         """Mark a segment as completed once its ledger is closed."""
 

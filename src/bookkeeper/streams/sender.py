@@ -155,7 +155,9 @@ class Sender:
                 raise
             self.task.uncancel()
         except Exception as error:
-            log.warning("stream writer failed: %s", error, exc_info=not isinstance(error, BookKeeperError))
+            # Without enough bookies, every attempt to open a writer ends here, and its caller receives the error.
+            level = logging.DEBUG if isinstance(error, NotEnoughBookiesError) else logging.WARNING
+            log.log(level, "stream writer failed: %s", error, exc_info=not isinstance(error, BookKeeperError))
             self._stop(error)
         self._interruptible = False
         failure = self.failure or StreamClosedError("the writer is closed")
@@ -340,16 +342,21 @@ class Sender:
         return SegmentWriter(metadata, ledger, self._policy, self._on_response)
 
     async def _roll(self, segment: SegmentWriter) -> BookKeeperError | None:
-        """Switch to a new segment and return None. If the roll must be postponed, return the error that prevents it."""
+        """Switch to a new segment and return None. If the roll must be postponed, return the error that prevents it.
+
+        A segment that read-only bookies cannot extend is completed without a successor. Otherwise retention could not
+        delete it to free their disks. The next record then starts a segment.
+        """
         await segment.send(segment.packer.seal())
         try:
             self._next = await self._start(segment.packer.last_txid)
         except (NotEnoughBookiesError, SegmentLimitError) as error:
-            log.warning("postponing the roll of segment %d: %s", segment.metadata.number, error)
-            self._roll_postponed = True
-            self._roll_timer.reset()
-            self._roll_timer.start(ROLL_RETRY_SECONDS)
-            return error
+            if isinstance(error, SegmentLimitError) or not segment.is_stranded(self._store):
+                log.warning("postponing the roll of segment %d: %s", segment.metadata.number, error)
+                self._roll_postponed = True
+                self._roll_timer.reset()
+                self._roll_timer.start(ROLL_RETRY_SECONDS)
+                return error
         await self._finish(segment)
         return None
 

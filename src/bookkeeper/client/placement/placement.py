@@ -216,6 +216,10 @@ class EnsemblePlacement:
     def writable(self) -> tuple[BookieId, ...]:
         return self.bookies.writable
 
+    @property
+    def read_only(self) -> tuple[BookieId, ...]:
+        return self.bookies.readonly
+
     async def changed(self, writable: tuple[BookieId, ...]) -> None:
         await self.bookies.changed(writable)
 
