@@ -222,8 +222,8 @@ class Auditor:
             case Due.LATER:
                 self._audit_at = now + self._schedule.delay
                 log.info(
-                    "a machine has unavailable bookies; their ledgers will be marked in %d s unless they return",
-                    self._schedule.delay,
+                    "waiting up to %d s for bookies that may be starting or restarting: %s",
+                    *(self._schedule.delay, ", ".join(sorted(self._schedule.missed))),
                 )
             case Due.NEVER:
                 self._audit_at = self._next_periodic()

@@ -73,7 +73,11 @@ class EnsembleChange:
             return await self._update(stored)
         except NotEnoughBookiesError as error:
             failed = ", ".join(self._ask.failed.values())
-            log.warning("ledger %d: bookies %s failed and cannot be replaced: %s", self._ledger.id, failed, error)
+            log.warning(
+                "ledger %d: bookies %s failed and cannot be replaced. Writes continue on the others if those form an "
+                "ack quorum. The cause: %s",
+                *(self._ledger.id, failed, error),
+            )
             self.no_spare = True
             return stored
 

@@ -126,7 +126,8 @@ class EnsemblePlacementPolicy(ABC):
             writable = len(self.topology.members(within))
             raise NotEnoughBookiesError(
                 f"{count} bookies needed; {len(found)} of {writable} writable bookies are eligible. "
-                "Add bookies or use a smaller ensemble; if one is only down, see allow_degraded"
+                "Start those that are down, or free space on read-only ones (`bookkeeper doctor` lists them). "
+                "Otherwise add bookies, or use a smaller ensemble or allow_degraded"
             )
         return found
 
@@ -141,4 +142,4 @@ class EnsemblePlacementPolicy(ABC):
 
 
 def not_enough(why: str, writable: Collection[BookieId]) -> NotEnoughBookiesError:
-    return NotEnoughBookiesError(f"{why}; {len(writable)} bookies are writable")
+    return NotEnoughBookiesError(f"{why}; {len(writable)} bookies are registered as writable")
