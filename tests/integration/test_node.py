@@ -103,7 +103,7 @@ async def test_a_lone_node_serves_restarts_a_process_and_stops_its_broker_first(
         assert not [line for line in running.said if "unknown setting" in line]
         assert (await run("stream", "append", "log", "--create", uri=uri, stdin=b"one\n")).code == 0
         await until(lambda: node.get("/ready") == (200, "OK\n"), "the node is ready", pause=0.2)
-        os.kill(process_of(running, "autorecovery.conf"), signal.SIGKILL)
+        os.kill(process_of(running, "autorecovery.conf"), signal.SIGRTMIN + 1)
         await running.says("^node is ready$", times=2)
         assert node.get("/metrics")[0] == 401
         metrics = node.get("/metrics", "t" * 32)[1].splitlines()
@@ -174,12 +174,17 @@ async def test_three_nodes_form_one_cluster_and_one_is_refilled(tmp_path, uri):
         ):
             await ledger.append(b"on all three")
 
+        for refill, expected in (((), 1), (("--refill",), 2)):
+            mistaken = Node(tmp_path / "new", *options, "--address", "127.0.0.2")
+            code, error = await mistaken.refusal("--set", f"bookiePort={nodes[1].port}", *refill)
+            assert (code, "is running already: pass this machine's own --address" in error) == (expected, True)
+
         started[0].process.terminate()
         assert await started[0].ended() == 0
         shutil.rmtree(nodes[0].directory)
         code, error = await nodes[0].refusal()
         assert code == 1
-        assert error.endswith("pass --refill --bookies 1")
+        assert error.endswith("pass --refill")
         await stack.enter_async_context(nodes[0].ready("--refill"))
         async with bookkeeper.connect(uri) as bk, asyncio.timeout(SECONDS):
             while 0 not in await bk.list_entries_of(ledger.id, f"127.0.0.1:{nodes[0].port}"):

@@ -7,14 +7,16 @@ import itertools
 import logging
 
 from ..administration.admin import connect_admin
+from ..administration.bookies import BookieState
+from ..bookie.file_names import INSTANCE_PREFIX
 from ..bookie.node.directories import Directories
 from ..bookie.node.identity import identify
 from ..errors import AlreadyExistsError, BookKeeperError, ConfigurationError, text_of
-from ..processes.instances import FOLDER
+from ..metadata.identity import RESTORING
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie
-from .plan import Plan, nearest_directory
+from .plan import Plan, host_in, nearest_directory
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +32,7 @@ class StartError(BookKeeperError):
 async def check_address(runtime: Runtime, plan: Plan) -> str:
     """Return the address that the bookies publish."""
     try:
-        return (await identify(runtime, plan.config)).host
+        host = (await identify(runtime, plan.config)).host
     except ConfigurationError as error:
         cause = str(error).rpartition(": set ")[0] or str(error)
         kind = StartError if plan.has_data else ConfigurationError  # the network may not be up yet
@@ -38,6 +40,12 @@ async def check_address(runtime: Runtime, plan: Plan) -> str:
             f"{cause}: pass --address with the name or IP address by which other machines reach this one, or "
             "--set allowLoopback=true to practise on one machine"
         ) from None
+    if plan.cookies and host not in map(host_in, plan.cookies):
+        former = host_in(plan.cookies[0])
+        raise (ConfigurationError if plan.address else StartError)(
+            f"the data in {plan.directory.path} belongs to bookies at {former}, not at {host}: pass --address {former}"
+        )
+    return host
 
 
 def check_disks(runtime: Runtime, plan: Plan) -> None:
@@ -55,7 +63,7 @@ def check_disks(runtime: Runtime, plan: Plan) -> None:
 def emptied_directories(plan: Plan) -> list[str]:
     """Return the directories that recorded bookies have used, and that now hold none of their data."""
     numbers = range(1, min(plan.record.bookies, len(plan.bookies)) + 1) if plan.record else ()
-    paths = (f"{root}/{FOLDER}{number}" for root in Directories.of(plan.config).all for number in numbers)
+    paths = (f"{root}/{INSTANCE_PREFIX}{number}" for root in Directories.of(plan.config).all for number in numbers)
     return [path for path in paths if not has_cookie(path)]
 
 
@@ -71,9 +79,10 @@ async def await_cluster(runtime: Runtime, plan: Plan, *, known_id: str | None = 
     deadline = runtime.now() + NEW_STORE_SECONDS
     while True:
         try:
-            return await _join(runtime, plan, known_id or (record.instance_id if record else None))
+            return await _join(runtime, plan, known_id or plan.instance_id)
         except _NoClusterError as error:
-            if not is_used and (plan.has_data or plan.is_lone or runtime.now() >= deadline):
+            is_mistake = error.is_other and record is None and known_id is None  # no record says that the URI is right
+            if is_mistake or (not is_used and (plan.has_data or plan.is_lone or runtime.now() >= deadline)):
                 raise ConfigurationError(str(error)) from None
             problem = str(error)
         except ConfigurationError:
@@ -81,7 +90,8 @@ async def await_cluster(runtime: Runtime, plan: Plan, *, known_id: str | None = 
                 raise
             problem = "the settings of the metadata store have become invalid: check its credential files"
         except (BookKeeperError, OSError) as error:
-            problem = f"cannot use the metadata store at {plan.uri} ({text_of(error)}): start it, or correct --uri"
+            remedy = "check its disk and free space" if plan.is_lone else "start it"
+            problem = f"cannot use the metadata store at {plan.uri} ({text_of(error)}): {remedy}, or correct --uri"
             if not is_used and runtime.now() >= deadline:
                 raise StartError(problem) from None
         if problem != reported:
@@ -93,17 +103,29 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     """Refuse to start without data if the cluster knows this node's bookies, unless all of them are to be refilled."""
     async with connect_admin(plan.uri, config=plan.config, metadata_only=True, runtime=runtime) as admin:
         members = set(await admin.bookies.ids())
+        running = {*await admin.bookies.ids(BookieState.WRITABLE), *await admin.bookies.ids(BookieState.READ_ONLY)}
     ports = itertools.count(plan.config.bookiePort)
     known = list(itertools.takewhile(members.__contains__, (f"{address}:{port}" for port in ports)))
-    if known and (len(known) > len(plan.bookies) or not plan.options.refill):
+    if taken := [bookie for bookie in known if bookie in running]:
+        raise (StartError if plan.options.refill else ConfigurationError)(
+            f"{taken[0]} is running already: pass this machine's own --address. If that bookie ran here and was "
+            "killed, try again when its metadata session has ended"
+        )
+    count = f" --bookies {len(known)}" if len(known) > len(plan.bookies) else ""
+    if known and (count or not plan.options.refill):
         raise ConfigurationError(
             f"the cluster has stored data on {', '.join(known)}, but {plan.directory.path} is empty: mount its disk, "
-            f"or correct --dir or --address. If the data is lost, pass --refill --bookies {len(known)}"
+            f"or correct --dir or --address. If the data is lost, pass --refill{count}"
         )
 
 
 class _NoClusterError(Exception):
     """The store responds, but does not hold the node's cluster."""
+
+    def __init__(self, message: str, *, is_other: bool = False) -> None:
+        super().__init__(message)
+        self.is_other = is_other
+        """Whether it holds a complete cluster with another instance id."""
 
 
 async def _join(runtime: Runtime, plan: Plan, expected: str | None) -> str:
@@ -123,8 +145,15 @@ async def _join(runtime: Runtime, plan: Plan, expected: str | None) -> str:
         raise _NoClusterError(
             f"there is no cluster at {plan.uri}: correct --uri, mount the node's disk, or pass --init to create one"
         )
-    holds = f"holds another cluster or an unfinished restore ({found.instance_id})" if found.exists else "is empty"
+    is_other = found.instance_id is not None and not found.instance_id.startswith(RESTORING)
+    holds = f"another cluster ({found.instance_id})" if is_other else "an unfinished restore"
+    discard = (
+        ". If this node's own cluster was created by mistake and has no data that you need, empty "
+        f"{plan.directory.path} and any other journal and ledger directories"
+    )
     raise _NoClusterError(
-        f"the metadata store at {plan.uri} {holds}, but this node has data: correct --uri, or if the metadata is lost, "
-        f"run `bookkeeper metadata restore {plan.directory.backups} --conf {plan.directory.conf}/node.conf`"
+        f"the metadata store at {plan.uri} {f'holds {holds}' if found.exists else 'is empty'}, but this node has data: "
+        "correct --uri, or if the metadata is lost, run `bookkeeper metadata restore "
+        f"{plan.directory.backups} --conf {plan.directory.conf}/node.conf`{discard if is_other else ''}",
+        is_other=is_other,
     )

@@ -5,6 +5,7 @@ journal/, ledgers/          the bookies' data, unless the settings name other di
 backups/                    metadata backups
 conf/                       the effective settings of each process, rewritten at every start
 meta.db                     the metadata store of a lone node
+reserved-space              disk space that lets a lone node open that store on a full disk
 """
 
 from __future__ import annotations

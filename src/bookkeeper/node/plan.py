@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ..administration.backup.schedule import DEFAULT_INTERVAL_SECONDS
+from ..bookie.file_names import INSTANCE_PREFIX, VERSION_FILE, current
 from ..bookie.node.directories import Directories
 from ..bookie.node.validate import validate
 from ..bookie.storage.db_storage import memory_budget
 from ..config import ServerConfiguration
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, CorruptMetadata
+from ..metadata.formats.cookie import Cookie, parse_cookie
 from ..metadata.uri import configured_service_uri, parse_service_uri
-from ..processes.instances import FOLDER, MAX_INSTANCES, check_directories, instances_of
-from ..runtime import Runtime, cgroup
+from ..processes.instances import MAX_INSTANCES, check_directories, instances_of
+from ..runtime import Files, Runtime, cgroup
 from ..settings.compatibility import has_cookie
 from . import defaults
 from .directory import NodeDirectory, NodeRecord
@@ -54,6 +57,10 @@ class Plan:
     record: NodeRecord | None
     has_data: bool
     """Whether the node has belonged to a cluster."""
+    cookies: list[Cookie]
+    """The readable cookies of its bookies. They identify a node that stopped before it wrote its record."""
+    address: str | None
+    """The address from the options or from an earlier start. None lets the bookies choose."""
     resources: defaults.Resources
     shared: dict[str, str]
     """The settings of all processes."""
@@ -75,10 +82,14 @@ class Plan:
         given = {k.removeprefix(BROKER_PREFIX): v for k, v in self.options.settings.items() if _is_for_broker(k)}
         return {"metrics.address": f"127.0.0.1:{self.options.status_port + BROKER_OFFSET}"} | given
 
+    @property
+    def instance_id(self) -> str | None:
+        """The instance id of the cluster that the node belongs to, if that is known."""
+        return self.record.instance_id if self.record else next((each.instance_id for each in self.cookies), None)
+
     def new_record(self, instance_id: str) -> NodeRecord:
-        given = self.options.settings.get("advertisedAddress") or (self.record.address if self.record else None)
         uri = None if self.uri == self.directory.own_store else self.uri
-        return NodeRecord(instance_id, len(self.bookies), uri, given)
+        return NodeRecord(instance_id, len(self.bookies), uri, self.address)
 
 
 def _is_for_broker(key: str) -> bool:
@@ -97,11 +108,15 @@ def make_plan(runtime: Runtime, directory: NodeDirectory, options: NodeOptions) 
     }
     config = ServerConfiguration.from_mapping(base | given)
     is_lone = parse_service_uri(configured_service_uri(config)).scheme == "sqlite"
+    cookies = _cookies(runtime.files, config)
+    if record is None and cookies and not (is_lone and host_in(cookies[0]) == defaults.LOOPBACK["advertisedAddress"]):
+        given.setdefault("advertisedAddress", host_in(cookies[0]))
+    address = given.get("advertisedAddress")
     if options.refill:
         base |= defaults.REFILL
     if is_lone:
         base |= {"allowTooFewMachines": "true", "allowLoopback": "true"}
-    if is_lone and not (config.advertisedAddress or config.listeningInterface):
+    if is_lone and not (address or config.listeningInterface):
         base |= defaults.LOOPBACK
     check_directories(config, runtime.files, "start it with `bookkeeper bookie`")
     resources, existing = _resources(runtime, config), _existing_bookies(config)
@@ -116,7 +131,7 @@ def make_plan(runtime: Runtime, directory: NodeDirectory, options: NodeOptions) 
     budget_mb = memory_budget(runtime, config) // defaults.MIB
     bookies = {each.port: dict(each.settings) for each in instances_of(config, count, budget_mb, resources.memory)}
     has_data = record is not None or existing > 0 or directory.has_backups()
-    return Plan(options, directory, record, has_data, resources, shared, config, bookies)
+    return Plan(options, directory, record, has_data, cookies, address, resources, shared, config, bookies)
 
 
 def _given(
@@ -141,7 +156,21 @@ def _given(
 def _existing_bookies(config: ServerConfiguration) -> int:
     """Return the highest number of a bookie that has data on this machine, or 0."""
     roots, numbers = Directories.of(config).all, range(1, MAX_INSTANCES + 1)
-    return max((n for n in numbers for root in roots if has_cookie(f"{root}/{FOLDER}{n}")), default=0)
+    return max((n for n in numbers for root in roots if has_cookie(f"{root}/{INSTANCE_PREFIX}{n}")), default=0)
+
+
+def _cookies(files: Files, config: ServerConfiguration) -> list[Cookie]:
+    found = []
+    for number in range(1, _existing_bookies(config) + 1):
+        for root in Directories.of(config).all:
+            with suppress(OSError, CorruptMetadata):  # the bookie reports that
+                path = f"{current(f'{root}/{INSTANCE_PREFIX}{number}')}/{VERSION_FILE}"
+                found.append(parse_cookie(files.read_bytes(path)))
+    return found
+
+
+def host_in(cookie: Cookie) -> str:
+    return cookie.bookie_id.rpartition(":")[0]
 
 
 def _resources(runtime: Runtime, config: ServerConfiguration) -> defaults.Resources:

@@ -6,12 +6,14 @@ import asyncio
 import logging
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from ..bookie.bookie import ExitCode
+from ..bookie.storage.reserve import Reserve
 from ..processes import notification
 from ..processes.instances import left_out
 from ..processes.supervisor import Child, Supervisor, write_line
-from ..runtime import Runtime
+from ..runtime import Runtime, TaskScope
 from ..settings.startup import check_clients
 from . import checks
 from .defaults import GIB, LONE_BOOKIES, MIB
@@ -27,6 +29,11 @@ EXIT_USAGE = 2
 START_ATTEMPTS = 4
 """If none of a node's bookies starts in this many attempts, the node tells its service manager by exiting. Without one,
 which would start it again, it keeps trying."""
+
+STORE_RESERVE_BYTES = 16 * MIB
+"""SQLite must create files to open a store. Without this reserve, a lone node could not start on a full disk."""
+
+RESERVE_SECONDS = 60.0
 
 
 async def run_node(runtime: Runtime, plan: Plan) -> int:
@@ -92,8 +99,26 @@ class _NodeSupervisor(Supervisor):
         self._instance_id: str | None = None
         self._recorded = plan.record
         self._one_probe = asyncio.Lock()
+        self._reserve = Reserve(runtime.files, str(plan.directory.path), STORE_RESERVE_BYTES if plan.is_lone else 0)
+
+    async def run(self) -> int:
+        tasks = TaskScope(self._runtime, "node")
+        if self._plan.is_lone:
+            tasks.spawn(self._keep_reserve(), name="reserve")
+        try:
+            return await super().run()
+        finally:
+            await tasks.close()
+
+    async def _keep_reserve(self) -> None:
+        while True:
+            with suppress(OSError):
+                self._reserve.restore()
+            await asyncio.sleep(RESERVE_SECONDS)
 
     async def before_start(self) -> None:
+        with suppress(OSError):
+            self._reserve.release_if_low()  # not earlier, or the program that fills the disk would take the space
         async with self._one_probe:
             known_id = self._instance_id
             self._instance_id = await checks.await_cluster(self._runtime, self._plan, known_id=known_id)

@@ -14,15 +14,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ..bookie.file_names import current
+from ..bookie.file_names import INSTANCE_PREFIX, current
 from ..bookie.storage.db_storage import MIB, memory_budget
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Files, Runtime
 from .shares import journal_shares
 from .supervisor import Child, Supervisor, write_line
-
-FOLDER = "instance-"
 
 DIRECTORIES = ("journalDirectories", "ledgerDirectories", "indexDirectories")
 
@@ -63,7 +61,7 @@ def instances_of(config: ServerConfiguration, count: int, budget_mb: int, memory
         own = {key: str(port + number) for key, port in ports.items()}
         for key in DIRECTORIES:
             if roots := getattr(config, key):
-                own[key] = ",".join(f"{root.rstrip('/')}/{FOLDER}{number + 1}" for root in roots)
+                own[key] = ",".join(f"{root.rstrip('/')}/{INSTANCE_PREFIX}{number + 1}" for root in roots)
         caches = (config.directMemoryBudgetMb, config.dbStorage_writeCacheMaxSizeMb)
         if (*caches, config.dbStorage_readAheadCacheMaxSizeMb) == (None, None, None):
             own["directMemoryBudgetMb"] = str(max(1, budget_mb // count))
@@ -98,13 +96,13 @@ def check_directories(config: ServerConfiguration, files: Files, remedy: str = "
 
 def left_out(config: ServerConfiguration, files: Files, count: int) -> list[str]:
     """Return the data directories left by a run with more than `count` bookie instances. Nothing serves them."""
-    wanted = {f"{FOLDER}{number}" for number in range(1, count + 1)}
+    wanted = {f"{INSTANCE_PREFIX}{number}" for number in range(1, count + 1)}
     roots = [root for root in config.ledgerDirectories if files.is_dir(root)]
     return [
         f"{root}/{name}"
         for root in roots
         for name in files.listdir(root)
-        if name.startswith(FOLDER) and name not in wanted
+        if name.startswith(INSTANCE_PREFIX) and name not in wanted
     ]
 
 

@@ -130,7 +130,7 @@ class Supervisor:
                     self._codes.append(_exit_code(code))
                 return
             child.failures += 1
-            how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
+            how = f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with exit code {code}"
             if (failure := self.failure_code(child, _exit_code(code))) is not None:
                 write_line(sys.stderr, f"error: {child} {how} during startup: stopping all {self.what}")
                 self._failure = failure
@@ -203,6 +203,10 @@ class Supervisor:
 def _signal_all(children: Iterable[Child], number: signal.Signals) -> None:
     for child in children:
         child.send_signal(number)
+
+
+def _signal_name(number: int) -> str:
+    return next((each.name for each in signal.Signals if each == number), f"signal {number}")
 
 
 def _exit_code(code: int) -> int:

@@ -1,22 +1,28 @@
 """What a node chooses, records and refuses before it starts a process."""
 
+import asyncio
 import os
 import socket
 from dataclasses import replace
 
 import pytest
 
+from bookkeeper.administration.admin import connect_admin
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ConfigurationError
+from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie
 from bookkeeper.node import checks
 from bookkeeper.node.defaults import GIB, MIB, Resources, bookie_count, sized_settings
 from bookkeeper.node.directory import NodeDirectory
 from bookkeeper.node.members import Members
 from bookkeeper.node.plan import NodeOptions, make_plan
+from bookkeeper.node.running import _NodeSupervisor
 from bookkeeper.node.status import merge
 from bookkeeper.processes.notification import notify_ready
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.cli import command
+from tests.support.small_disks import runtime_with_disks
+from tests.support.waiting import until
 
 TIB = 1 << 40
 URI = "etcd://host1:2379/ledgers"
@@ -200,3 +206,43 @@ async def test_commands_for_one_bookie_refuse_the_shared_settings(plan, director
         refused = await command(*words.split(), "--conf", directory.conf / name, code=code)
         assert f"--conf {directory.conf}/bookie-1.conf" in refused.output
     assert os.listdir(directory.path) == ["conf"]
+
+
+def store_cookie(directory, host):
+    """Leave the directory as after a first start that ended before the node wrote its record."""
+    (current := directory.path / "ledgers/instance-1/current").mkdir(parents=True)
+    cookie = Cookie.build(f"{host}:3181", journal_dirs=["j"], ledger_dirs=["l"], instance_id="first")
+    (current / "VERSION").write_bytes(encode_cookie(cookie))
+
+
+async def test_without_a_record_the_cookies_give_the_address(runtime, plan, directory):
+    store_cookie(directory, "127.0.0.5")
+    assert await checks.check_address(runtime, plan()) == plan().new_record("first").address == "127.0.0.5"
+    with pytest.raises(ConfigurationError, match=r"pass --address 127\.0\.0\.5"):
+        await checks.check_address(runtime, plan({"advertisedAddress": "127.0.0.6"}))
+
+
+def test_without_a_record_a_lone_node_stays_on_loopback(plan, directory):
+    store_cookie(directory, "127.0.0.1")
+    assert plan().config.listeningInterface == "lo"
+
+
+async def test_without_a_record_the_cookies_identify_the_cluster(runtime, plan, directory):
+    async with connect_admin(directory.own_store, metadata_only=True, runtime=runtime) as admin:
+        await admin.cluster.create()
+    store_cookie(directory, "127.0.0.1")
+    with pytest.raises(ConfigurationError, match=r"another cluster.*correct --uri.*by mistake"):
+        await checks.await_cluster(runtime, plan(init=True))
+
+
+async def test_a_lone_node_frees_space_for_its_store_on_a_full_disk(directory):
+    runtime = runtime_with_disks({directory.path: GIB})
+    plan = make_plan(runtime, directory, NodeOptions({}, init=True))
+    supervisor = _NodeSupervisor(runtime, plan, "127.0.0.1", [])
+    running = asyncio.ensure_future(supervisor.run())
+    await until((directory.path / "reserved-space").exists, "the node has reserved space")
+    supervisor.stopping.set()
+    await running
+    runtime.files.fill(directory.path)
+    await _NodeSupervisor(runtime, plan, "127.0.0.1", []).before_start()
+    assert runtime.files.disk_usage(str(directory.path)).usable > 8 * MIB
