@@ -34,9 +34,14 @@ class SettingsSources:
         """Whether there is neither a settings file nor an environment variable that is a setting."""
         return self.path is None and not self.values
 
+    @property
+    def is_of_node(self) -> bool:
+        """Whether a node has written the settings file."""
+        return self.text.startswith(NODE_HEADER)
+
     def require_one_bookie(self) -> None:
         """Raise `ConfigurationError` for a file of a node that does not describe one of its bookies."""
-        if self.path and self.path.name in _NOT_OF_A_BOOKIE and self.text.startswith(NODE_HEADER):
+        if self.path and self.path.name in _NOT_OF_A_BOOKIE and self.is_of_node:
             raise ConfigurationError(
                 f"{self.path} has the settings that a node's processes share, but this command works on one bookie: "
                 f"pass --conf {self.path.with_name('bookie-1.conf')}, then bookie-2.conf and so on"

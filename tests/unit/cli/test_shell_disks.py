@@ -23,6 +23,7 @@ from bookkeeper.errors import BookKeeperError, InvalidCookieError
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.settings.sources import NODE_HEADER
 from tests.support.cli import command, findings
 from tests.support.substitutes import substitute_regardless
 from tests.support.waiting import until
@@ -331,4 +332,16 @@ async def test_no_command_changes_the_files_of_a_starting_bookie(host):
     with directory_lock.starting(Sources(host.conf).load()):
         refused = await command("shell", "bookieformat", "-n", "-f", "--conf", host.conf, code=1)
     assert "is running: stop it first" in " ".join(refused.output.split())
+    await host.check()
+
+
+@pytest.mark.parametrize(("engine", "names"), [(DB, ["a/instance-1", "b/instance-1"])])
+async def test_the_disk_of_a_node_is_removed_and_restored_without_changing_settings(host):
+    host.conf.write_text(f"{NODE_HEADER}\n{host.conf.read_text()}")
+    said = (await host.shell("remove-disk", disk := host.disks[0])).stdout
+    assert said.endswith("leave its settings unchanged\n")
+    shutil.rmtree(disk.parent)
+    assert f"{disk.parent} does not exist: mount" in (await host.shell("restore-disk", disk, 2)).output
+    disk.parent.mkdir()
+    await host.shell("restore-disk", disk)
     await host.check()

@@ -19,6 +19,7 @@ from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks import CHECKS, run_checks
+from bookkeeper.doctor.checks.disks import disk_full
 from bookkeeper.doctor.checks.machines import too_few_machines
 from bookkeeper.doctor.checks.repair import repair_needs_space
 from bookkeeper.doctor.findings import Finding, Severity
@@ -302,3 +303,16 @@ def test_repair_is_not_promised_while_most_bookies_are_down() -> None:
     snapshot = replace(SOUND, writable=frozenset({A}), ledgers=LedgerStats())
     classify(snapshot.ledgers, 7, ledger({0: (A, B, C)}, 3, 2, 5), snapshot.writable)
     assert "autorecovery waits" in str(run_checks(snapshot))
+
+
+@pytest.mark.parametrize(("own_mb", "foreign_mb", "is_blamed"), [(30, 6, False), (10, 66, True)])
+def test_the_files_of_a_node_are_not_called_foreign(own_mb: int, foreign_mb: int, is_blamed: bool) -> None:
+    contents = {"entry logs": own_mb << 20, "other files": (2 * own_mb + foreign_mb) << 20}
+    disks = {
+        bookie: [DiskReport(100 << 20, 4 << 20, True, ["ledger"], [f"/data/instance-{number}"], contents)]
+        for number, bookie in enumerate((A, B, C), 1)
+    }
+    finding = disk_full(replace(SOUND, disks=disks, machines=dict.fromkeys(disks, "host1")))
+    assert finding is not None
+    assert f"other files {foreign_mb} MB, other bookies {2 * own_mb} MB" in finding.what
+    assert ("remove files" in finding.advice) == is_blamed

@@ -16,7 +16,7 @@ from ...metadata.bookie_records import BookieRecords
 from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
-from ..file_names import SUBSTITUTE_PREFIX, VERSION_FILE, current, is_substitute
+from ..file_names import INSTANCE_PREFIX, SUBSTITUTE_PREFIX, VERSION_FILE, current, is_substitute
 from ..node import copying, dirty, old_files, substitutes
 from ..node.copying import Progress
 from ..node.directories import Directories
@@ -42,8 +42,7 @@ async def restore_disk(
                 f"is a new one, first run `bookkeeper disks remove {root}`"
             )
         return None
-    if not files.is_dir(root):
-        raise ConfigurationError(f"{root} does not exist: mount its disk first")
+    _require_directory(files, root)
     if not files.exists(f"{current(source)}/{VERSION_FILE}"):
         raise InvalidCookieError(f"there is no cookie in {source}, the substitute of {root}: is its disk mounted?")
     _check_owner(files, root, stored.value)
@@ -62,6 +61,17 @@ async def restore_disk(
     files.remove_tree(source)
     files.fsync_dir(dirname(source.rstrip("/")))
     return copied
+
+
+def _require_directory(files: Files, root: str) -> None:
+    """Raise unless the directory in the operator's settings exists. An instance's subdirectory of it is created."""
+    if files.is_dir(root):
+        return
+    configured = dirname(root) if basename(root).startswith(INSTANCE_PREFIX) else root
+    if not files.is_dir(configured):
+        raise ConfigurationError(f"{configured} does not exist: mount its disk, and create the directory if it is new")
+    files.makedirs(root)
+    files.fsync_dir(configured)
 
 
 async def remove_disk(

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
+from pathlib import PurePosixPath
 
+from ...bookie.file_names import INSTANCE_PREFIX
 from ...bookie.node.disk_report import OLD_FILES, OTHER
 from ...bookie.node.health import Health
 from ...metadata.bookie_records import DiskReport
+from ...types import BookieId
 from ..findings import Finding, Severity
 from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
@@ -169,7 +173,8 @@ def out_of_inodes(snapshot: Snapshot) -> Finding | None:
 
 
 def disk_full(snapshot: Snapshot) -> Finding | None:
-    found = [(bookie, disk) for bookie, disks in snapshot.disks.items() for disk in disks if disk.full]
+    reports = [(bookie, disk) for bookie, disks in snapshot.disks.items() for disk in disks]
+    found = [(bookie, _with_siblings(snapshot, bookie, disk)) for bookie, disk in reports if disk.full]
     if not found:
         return None
     remedies = dict.fromkeys(_disk_remedy(disk) for _, disk in found)
@@ -179,6 +184,27 @@ def disk_full(snapshot: Snapshot) -> Finding | None:
         "; ".join(_disk_contents(bookie, disk) for bookie, disk in found),
         "; ".join([*remedies, "the bookie frees the space and becomes writable by itself"]),
     )
+
+
+def _with_siblings(snapshot: Snapshot, bookie: BookieId, disk: DiskReport) -> DiskReport:
+    """Return a report in which the files of the machine's other instances on this disk do not count as other files."""
+    parents = {PurePosixPath(path).parent for path in disk.paths}
+    siblings = sum(
+        size
+        for other, disks in snapshot.disks.items()
+        if other != bookie and snapshot.machine_of(other) == snapshot.machine_of(bookie)
+        for each in disks
+        if each.total == disk.total and any(_is_instance_in(parents, path) for path in each.paths)
+        for kind, size in each.contents.items()
+        if kind != OTHER
+    )
+    rest = disk.contents.get(OTHER, 0)
+    siblings = min(siblings, rest)
+    return replace(disk, contents={**disk.contents, OTHER: rest - siblings, "other bookies": siblings})
+
+
+def _is_instance_in(parents: Collection[PurePosixPath], root: str) -> bool:
+    return (path := PurePosixPath(root)).name.startswith(INSTANCE_PREFIX) and path.parent in parents
 
 
 def _disk_contents(bookie: str, disk: DiskReport) -> str:

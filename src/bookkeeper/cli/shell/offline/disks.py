@@ -83,7 +83,7 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     A working directory is copied to the emptiest other disk. For a failed or missing one, the bookie copies the entries
     from other bookies. Until the settings are changed, `disks restore` reverses this.
     """
-    config = required(Sources(conf)).load()
+    config = (sources := required(Sources(conf))).load()
     root = _as_configured(config, directory)
 
     async def work(runtime: Runtime) -> tuple[str, int | None, list[str], dict[str, str]]:
@@ -100,6 +100,8 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     settings = {key: ",".join(after[key]) for key in keys}
     if not config.allowMultipleDirsUnderSameDiskPartition:
         settings["allowMultipleDirsUnderSameDiskPartition"] = "true"
+    if sources.is_of_node:  # a node's settings name the parents of all its bookies' directories
+        settings = {}
     if as_json:
         result = {"substitute": path, "copied_bytes": copied or 0, "refill": copied is None, "settings": settings}
         print_json(result | {"leftovers": left, "lost_substitutes": lost})
@@ -111,6 +113,9 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
         print(f"{root} cannot be used: the bookie will copy its entries from other bookies")
     elif copied:
         print(f"copied {copied / (1 << 20):,.1f} MB")
+    if sources.is_of_node:
+        print(f"{path} replaces {root}. Repeat this for the node's other bookies, and leave its settings unchanged")
+        return
     print(f"{path} replaces {root}. The bookie can start now. To remove the disk for good, set:")
     print("\n".join(f"{key}={value}" for key, value in settings.items()))
 
