@@ -60,7 +60,7 @@ class BatchReader(DataSourceReader):
 
 
 class BookKeeperDataSource(DataSource):
-    """The Spark source and sink, with one row per ledger entry or stream record. docs/spark.md lists the options."""
+    """The Spark source and sink, with one row per ledger entry or stream record. See docs/spark-options.md."""
 
     _schemas: Schemas | None = None
     """The streams' schemas, as `schema()` looked them up. Spark pickles this object and calls `reader` on a copy."""

@@ -124,7 +124,7 @@ def corrupt_metadata(snapshot: Snapshot) -> Finding | None:
         "corrupt-metadata",
         "with metadata that cannot be parsed",
         "put a saved record back with `bookkeeper shell ledgermetadata -l LEDGER -restorefromfile FILE -update` (see "
-        "docs/backup.md). Without one, `bookkeeper ledger delete LEDGER` gives the ledger up",
+        "docs/failures.md). Without one, `bookkeeper ledger delete LEDGER` gives the ledger up",
     )
 
 
