@@ -59,8 +59,8 @@ class Connection:
         self._token: str | None = None
         self._login = asyncio.Lock()
         self._channel: Channel | None = None
-        self._connecting: dict[asyncio.Task[Any], None] = {}
-        """The calls that wait for the channel to connect. Closing it interrupts only those that have been sent."""
+        self._calls: dict[asyncio.Task[Any], Callable[[], bool]] = {}
+        """Whether each running call has been sent. Closing the channel does not interrupt one that is connecting."""
         self.on_disconnect: Callable[[str], None] = lambda _reason: None
 
     async def close(self) -> None:
@@ -106,18 +106,17 @@ class Connection:
                 ) as stream:
                     await stream.send_request()
                     sent = True
-                    self._connecting.pop(task, None)
                     return await use(stream)
             finally:
                 if channel is not self._channel:
                     channel.close()  # it may have connected after the fail-over
 
         task = self._tasks.spawn(run(), name=method.path)
-        self._connecting[task] = None
+        self._calls[task] = lambda: sent
         try:
             await asyncio.wait([task], timeout=timeout)
         finally:
-            self._connecting.pop(task, None)
+            del self._calls[task]
             task.cancel()
         error = task.exception() if task.done() and not task.cancelled() else TimeoutError("no response")
         if error is None:
@@ -148,8 +147,9 @@ class Connection:
             self._channel = None
             self._index = (self._index + 1) % len(self._hosts)
             channel.close()
-            for task in self._connecting:
-                task.cancel()
+            for task, is_sent in self._calls.items():
+                if not is_sent():
+                    task.cancel()
             self.on_disconnect(reason)
 
     def forget_token(self) -> None:
