@@ -60,6 +60,25 @@ def test_a_bookie_that_returns_within_the_delay_is_not_replaced() -> None:
     play(scenario, bookies=4)
 
 
+def test_the_auditor_logs_for_which_bookies_it_waits_and_how_long() -> None:
+    s, messages = Scenario(1), []
+    s.create_cluster(4)
+    s.on_log = lambda record: messages.append(record.getMessage())
+
+    async def scenario() -> None:
+        (ledger,) = await closed_ledgers(s, 1)
+        (healer,) = await healers(s, "h", lostBookieRecoveryDelay=60)
+        await until(lambda: healer.daemon.auditor is not None)
+        await asyncio.sleep(5)
+        await s.cluster.stop_bookie(name := min(names_in(s, ledger)))
+        await asyncio.sleep(20)
+        assert [each for each in messages if each.startswith("waiting up to")] == [
+            f"waiting up to 60 s for bookies that may be starting or restarting: {s.cluster.bookie_id(name)}"
+        ]
+
+    s.execute(scenario)
+
+
 def test_an_idle_open_ledger_is_fenced_after_the_grace_period() -> None:
     """An idle writer does not replace a lost bookie, so its ledger is recovered, closed and repaired."""
 

@@ -11,7 +11,7 @@ from bookkeeper.types import LedgerState
 from tests.support.scale import scaled
 
 from .healing import bad_copies, close, closed_ledgers, healers, names_in, until
-from .scenario import BOOKIES, play, power_off, refused
+from .scenario import BOOKIES, Scenario, play, power_off, refused
 
 
 async def marked(s, ledger):
@@ -150,6 +150,26 @@ def test_spare_that_appears_later_replaces_the_skipped_bookie():
         assert await entries_on(s, "b4", writer) == [9, 10]
 
     play(scenario, bookies=4)
+
+
+def test_the_warning_about_a_missing_spare_says_that_writes_continue():
+    s, messages = Scenario(1), []
+    s.create_cluster(3)
+    s.on_log = lambda record: messages.append(record.getMessage())
+    writer = s.execute(lambda: degraded_writer(s))
+    warning = next(each for each in messages if "cannot be replaced" in each)
+    assert warning.startswith(f"ledger {writer.id}: bookies b1:3181 failed")
+    assert "Writes continue on the others" in warning
+    assert warning.endswith("no replacement bookie is available; 2 bookies are registered as writable")
+
+
+def test_the_error_for_too_few_bookies_first_advises_starting_them():
+    async def scenario(s):
+        await s.cluster.stop_bookie("b1")
+        with pytest.raises(NotEnoughBookiesError, match=r"Start those that are down.*read-only.*Otherwise add bookies"):
+            await s.create(await s.connect("w"))
+
+    play(scenario)
 
 
 def test_writer_ends_without_its_ack_quorum():
