@@ -329,7 +329,8 @@ class StreamWriter(HidesInternals, internal="core"):
         """Complete the current segment and start a new one. Does nothing if the current segment is empty.
 
         Raises the same errors as `flush`. If no new segment can be created (`NotEnoughBookiesError` or
-        `SegmentLimitError`), the current one stays open, unless read-only bookies prevent further appends to it.
+        `SegmentLimitError`), the current one stays open. But if read-only bookies prevent further appends to it, it is
+        completed without an error, and the next append starts the new one.
         """
         await self._execute(Action.ROLL)
 
