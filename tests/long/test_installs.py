@@ -20,6 +20,7 @@ from .process import ROOT, run
 
 pytestmark = pytest.mark.long
 
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 NO_COMPILER = {"CC": "/nonexistent/cc"}
 TEST_TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "prometheus-client")
 LIBRARY_TESTS = (
@@ -55,6 +56,8 @@ class Environment:
 
     def check_commands(self, build="compiled"):
         command = self.python.with_name("bookkeeper")
+        imported = run(self.python, "-c", "import bookkeeper; print(bookkeeper.__file__)", cwd=self.directory)
+        assert imported.startswith(str(self.directory / "venv")), "the checkout is in use: unset PYTHONPATH"
         versions = run(command, "version", cwd=self.directory)
         assert f"build {build}" in versions
         assert re.search(r"^commit [0-9a-f]{8}", versions, re.M)
@@ -71,6 +74,12 @@ class Environment:
         self.install("--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
         options = ("-p", "no:cacheprovider", "--tb=short", f"--basetemp={self.directory / 'tmp'}")
         run(self.python, "-m", "pytest", *options, *paths, FULL_TESTS="0", SPARK_FULL="0")
+
+
+def lowest(dependencies, *extras):
+    """Pin the dependencies, and those of these extras, to their lowest declared versions."""
+    declared = [*dependencies, *(each for extra in extras for each in PROJECT["optional-dependencies"][extra])]
+    return [each.replace(">=", "==", 1) for each in declared if ">=" in each]
 
 
 def newest_python():
@@ -129,22 +138,18 @@ def test_install_from_a_git_url(tmp_path, environ, build):
 
 
 def test_lowest_declared_versions(wheel, tmp_path):
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    declared = [*project["dependencies"]]
-    for extra in ("zookeeper", "etcd", "arrow", "spark"):
-        declared += project["optional-dependencies"][extra]
     environment = Environment(tmp_path)
-    environment.install(f"{wheel}[spark]", *(each.replace(">=", "==") for each in declared if ">=" in each))
+    pins = lowest(PROJECT["dependencies"], "zookeeper", "etcd", "arrow", "spark", "broker")
+    environment.install(f"{wheel}[broker,spark]", "confluent-kafka", *pins)
     environment.check_commands()
+    environment.check_quick_start()
     environment.check_tests(*LIBRARY_TESTS)
 
 
 def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
     """The table formats' libraries have their lowest declared versions."""
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    lowest = [each.replace(">=", "==") for each in (*extras["delta"], *extras["iceberg"]) if ">=" in each]
     environment = Environment(tmp_path)
-    environment.install(f"{wheel}[delta,iceberg]", *lowest)
+    environment.install(f"{wheel}[delta,iceberg]", *lowest([], "delta", "iceberg"))
     command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
     source.write_text('{"id": 1}\n{"id": 2, "paid": true}\n')
     with EmbeddedCluster(3) as cluster:
