@@ -8,28 +8,48 @@ import confluent_kafka as ck
 
 from tests.chaos.process import PATIENCE
 
+COMPACTED = "prices"
+"""The only topic that may lose superseded records."""
+WRITER, READER, PASSWORD = "writer", "reader", "secret"
 
-def client_settings(servers):
-    return {"bootstrap.servers": servers, "reconnect.backoff.max.ms": 500, "log_level": 0}
+
+def client_settings(servers, user):
+    login = {"sasl.mechanism": "SCRAM-SHA-256", "sasl.username": user, "sasl.password": PASSWORD}
+    connection = {"bootstrap.servers": servers, "security.protocol": "SASL_PLAINTEXT", "reconnect.backoff.max.ms": 500}
+    return connection | login | {"log_level": 0}
 
 
-def record(number):
-    """The key and value at this offset of every partition. Keys repeat, and some keys and values are null."""
-    return b"key %d" % (number % 3) if number % 3 else None, b"%0200d" % number if number % 7 else None
+def record(topic, number):
+    """The key and value at this offset of every partition. Some values are null, and two keys repeat. Every third key
+    is null, or in the compacted topic unique, so that a loss shows there too."""
+    third = b"only %d" % number if topic == COMPACTED else None
+    return b"key %d" % (number % 3) if number % 3 else third, b"%0200d" % number if number % 7 else None
+
+
+def lasting(topic, offsets):
+    """Return those of the offsets whose records no later one supersedes, however many follow."""
+    return [offset for offset in offsets if topic != COMPACTED or offset % 3 == 0]
+
+
+def survivors(topic, count):
+    """Return a partition's records by offset, once `count` of them are sent and compaction has caught up."""
+    return {offset: record(topic, offset) for offset in (*lasting(topic, range(count)), count - 2, count - 1)}
 
 
 class Producer:
-    """Sends `record(0)`, `record(1)` and so on to each of the partitions, which are pairs of topic and index."""
+    """Sends the `record` for offset 0, 1 and so on to each of the partitions, which are pairs of topic and index."""
 
     def __init__(self, servers, partitions, compression):
         settings = {"enable.idempotence": True, "compression.type": compression, "message.timeout.ms": 0}
-        self.client, self.partitions, self.sent = ck.Producer(client_settings(servers) | settings), partitions, 0
+        self.client = ck.Producer(client_settings(servers, WRITER) | settings)
+        self.partitions, self.sent = partitions, 0
 
     def run(self, stop):
         while not stop.wait(0.2):
             errors = []
             for topic, index in self.partitions:
-                for key, value in map(record, range(self.sent, self.sent + 3)):
+                for number in range(self.sent, self.sent + 3):
+                    key, value = record(topic, number)
                     self.client.produce(topic, value, key, index, lambda error, _, to=errors: to.append(error))
             self.sent += 3
             assert self.client.flush(PATIENCE) == 0
@@ -41,7 +61,7 @@ class Group:
 
     def __init__(self, servers, name, topics):
         self.name, self.topics = name, list(topics)
-        self.settings = client_settings(servers) | {"group.id": name, "enable.auto.commit": False}
+        self.settings = client_settings(servers, READER) | {"group.id": name, "enable.auto.commit": False}
         self.received, self.committed = Counter(), Counter()
 
     def has_committed(self, offsets):
@@ -64,8 +84,9 @@ class Group:
     def _check(self, message):
         partition, offset = (message.topic(), message.partition()), message.offset()
         assert offset >= self.committed[partition], f"{self.name} is rewound to {offset} in {partition}"
-        assert offset <= self.received[partition], f"{self.name} skips to {offset} in {partition}"
-        assert (message.key(), message.value()) == record(offset), f"wrong record at {offset} in {partition}"
+        skipped = lasting(message.topic(), range(self.received[partition], offset))
+        assert not skipped, f"{self.name} skips {skipped} in {partition}"
+        assert (message.key(), message.value()) == record(message.topic(), offset), f"wrong {offset} in {partition}"
         self.received[partition] = max(self.received[partition], offset + 1)
 
     def _commit(self, consumer, pending):
@@ -77,16 +98,27 @@ class Group:
 
 
 def read_all(servers, partitions):
-    """Return the keys and values of each partition, from its start to its current end."""
-    settings = client_settings(servers) | {"group.id": "-", "enable.auto.commit": False, "enable.partition.eof": True}
-    records, unfinished = defaultdict(list), set(partitions)
-    with closing(ck.Consumer(settings)) as consumer:
+    """Return the keys and values of each partition by offset, from its start to its current end."""
+    settings = {"group.id": "-", "enable.auto.commit": False, "enable.partition.eof": True}
+    records, unfinished = defaultdict(dict), set(partitions)
+    with closing(ck.Consumer(client_settings(servers, READER) | settings)) as consumer:
         consumer.assign([ck.TopicPartition(*partition, 0) for partition in partitions])
         while unfinished:
             message = consumer.poll(PATIENCE)
             assert message is not None, f"no response for {unfinished}"
             if not message.error():
-                records[message.topic(), message.partition()].append((message.key(), message.value()))
+                found = records[message.topic(), message.partition()]
+                assert message.offset() > next(reversed(found), -1), f"offset {message.offset()} is out of order"
+                found[message.offset()] = message.key(), message.value()
             elif message.error().code() == ck.KafkaError._PARTITION_EOF:
                 unfinished.discard((message.topic(), message.partition()))
     return records
+
+
+def send(servers, user, partition, key, value):
+    """Produce one record with a new client. Return the name of its error, or None."""
+    (topic, index), errors = partition, []
+    producer = ck.Producer(client_settings(servers, user))
+    producer.produce(topic, value, key, index, lambda error, _: errors.append(error and error.name()))
+    assert producer.flush(PATIENCE) == 0
+    return errors[0]

@@ -1,4 +1,7 @@
-"""Every process of a 0.2.0 cluster is upgraded in the order of docs/upgrading.md, under Kafka clients and an ingest."""
+"""Every process of a cluster is upgraded in the order of docs/upgrading.md, under Kafka clients and an ingest.
+
+From 0.3.0 on, the old release already enforces ACLs and compacts a topic, and both must work after every step.
+"""
 
 import asyncio
 import re
@@ -6,18 +9,19 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 
-import confluent_kafka as ck
 import pytest
 
 import bookkeeper
+from bookkeeper.administration import Severity
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.topics import Topics, read_brokers
 from tests.broker.kills import COMMAND
-from tests.chaos.process import PATIENCE, Process, until
+from tests.chaos.process import Process, until
 from tests.releases.record import extract
 from tests.support.zookeeper import ServerThread
 
-from .kafka_load import Group, Producer, client_settings, read_all, record
+from .kafka_load import COMPACTED, PASSWORD, READER, WRITER, Group, Producer, lasting, read_all, send, survivors
 from .process import run
 from .test_upgrade import RELEASES, configure
 
@@ -25,8 +29,10 @@ pytestmark = [pytest.mark.long, pytest.mark.zookeeper, pytest.mark.spark, pytest
 
 BOOKIES, BROKERS = ("b1", "b2", "b3"), ("broker1", "broker2")
 COMPACT = "cleanup.policy=compact", "max.compaction.lag.ms=1000", "min.cleanable.dirty.ratio=0"
-COMPRESSION = {"events": "zstd", "table": "none"}
-"""The topics under load, with the codec of their producer."""
+COMPRESSION = {"events": "zstd", "table": "none", COMPACTED: "lz4"}
+"""The codec of each topic's producer."""
+TOPICS = {"0.2.0": ("events", "table"), "0.3.0": ("events", COMPACTED)}
+"""The topics under load. The second has `cleanup.policy=compact`, but keeps every record if 0.2.0 created it."""
 
 
 def partitions_of(topic):
@@ -36,20 +42,25 @@ def partitions_of(topic):
 class Cluster:
     """The processes, each of which can run the "old" or the "new" release."""
 
-    def __init__(self, stack, directory, zookeeper):
+    def __init__(self, stack, directory, zookeeper, version):
+        self.topics, self.has_acls = TOPICS[version], version != "0.2.0"
         uri, namespace = f"zk+hierarchical://{zookeeper}/ledgers", f"distributedlog://{zookeeper}/streams"
         self.stack, self.directory, self.uri, self.running = stack, directory, uri, {}
         new = {"BOOKKEEPER_URI": uri, "BK_zkTimeout": "30000"}  # sessions must outlast the stalls of a busy machine
-        self.environments = {"new": new, "old": new | {"PYTHONPATH": extract(RELEASES["0.2.0"], directory)}}
+        self.environments = {"new": new, "old": new | {"PYTHONPATH": extract(RELEASES[version], directory)}}
         ports = {name: free_port() for name in BROKERS}
         self.servers = ",".join(f"127.0.0.1:{port}" for port in ports.values())
         broker = "broker", "-X", "log.retention.check.interval.ms=2000", "-X", "group.initial.rebalance.delay.ms=0"
+        (directory / "users").write_text(f"{WRITER}={PASSWORD}\n{READER}={PASSWORD}\n")
+        broker += "-X", f"sasl.users.file={directory / 'users'}"
+        broker += ("-X", "authorizer.class.name=StandardAuthorizer") * self.has_acls
+        listeners = {name: f"listeners=SASL_PLAINTEXT://127.0.0.1:{port}" for name, port in ports.items()}
         ingest = "spark", "ingest", directory / "input", "lines", "--checkpoint", directory / "checkpoint", "--follow"
         self.programs = {  # the text that shows readiness, and the arguments
             "autorecovery": ("runs as", "autorecovery", "--conf", configure(directory / "autorecovery", uri)),
             "ingest": ("following", *ingest, "--interval", 3, "-N", namespace, "--master", "local[1]"),
             **{name: (" serves\n", "bookie", "--conf", configure(directory / name, uri)) for name in BOOKIES},
-            **{name: ("bootstrap.", *broker, "--port", port) for name, port in ports.items()},
+            **{name: ("bootstrap.", *broker, "-X", listeners[name]) for name in BROKERS},
         }
 
     async def command(self, release, *words):
@@ -57,6 +68,12 @@ class Cluster:
 
     async def create_topic(self, release, name, *configs):
         await self.command(release, "topic", "create", name, "--partitions=2", *(f"--config={c}" for c in configs))
+
+    async def allow(self, release, user, operation, *resources):
+        if self.has_acls:
+            await self.command(
+                release, "acl", "add", "--principal", f"User:{user}", "--operation", operation, *resources
+            )
 
     async def start(self, name, release):
         ready, *arguments = self.programs[name]
@@ -82,9 +99,9 @@ class Load:
 
     def __init__(self, stack, cluster, namespace):
         self.cluster, self.namespace, self.lines = cluster, namespace, []
-        self.producers = [Producer(cluster.servers, partitions_of(name), codec) for name, codec in COMPRESSION.items()]
+        self.producers = [Producer(cluster.servers, partitions_of(name), COMPRESSION[name]) for name in cluster.topics]
         # A member that stays would overwrite a lost commit unnoticed, so `returning` joins again after every step.
-        self.staying, self.returning = (Group(cluster.servers, name, COMPRESSION) for name in ("staying", "returning"))
+        self.staying, self.returning = self.group("staying"), self.group("returning")
         self.threads = stack.enter_context(ThreadPoolExecutor(8))
         self.stop_writing, self.stop_reading = threading.Event(), threading.Event()
         stack.callback(self.stop_writing.set)
@@ -92,6 +109,9 @@ class Load:
         writers = self._add_files, *(producer.run for producer in self.producers)
         self.writers = [self.threads.submit(writer, self.stop_writing) for writer in writers]
         self.readers = [self.threads.submit(self.staying.run, self.stop_reading.is_set)]
+
+    def group(self, name):
+        return Group(self.cluster.servers, name, self.cluster.topics)
 
     def _add_files(self, stop):
         upload, source = self.cluster.directory / "upload", self.cluster.directory / "input"
@@ -144,6 +164,37 @@ class Load:
 
         await self.until(all_lead, f"every broker to lead a partition of {topics}")
 
+    async def compacted(self):
+        """Wait until compaction has removed every superseded record that has been sent so far, and no other."""
+
+        async def has_caught_up():
+            found = await asyncio.to_thread(read_all, self.cluster.servers, partitions)
+            for partition in partitions:
+                lost = set(lasting(COMPACTED, range(superseded))) - found[partition].keys()
+                assert not lost, f"{partition} has lost {sorted(lost)}"
+            return not any(offset % 3 for each in found.values() for offset in each if offset < superseded)
+
+        partitions = partitions_of(COMPACTED)
+        superseded = self.sent()[partitions[0]] - 3
+        await self.until(has_caught_up, f"compaction up to offset {superseded}")
+
+    async def check_service(self):
+        """Every broker leads, enforces the ACLs and compacts, and all clients advance."""
+        await self.balanced(*self.cluster.topics)
+        await self.progress()
+        for partition in partitions_of("events") * self.cluster.has_acls:
+            refusal = await asyncio.to_thread(send, self.cluster.servers, READER, partition, None, b"forbidden")
+            assert refusal == "TOPIC_AUTHORIZATION_FAILED"
+        if COMPACTED in self.cluster.topics:
+            await self.compacted()
+
+    async def replace(self, name, while_down=None):
+        await self.cluster.stop(name)
+        if while_down:
+            await while_down()
+        await self.cluster.start(name, "new")
+        await self.check_service()
+
     async def finish(self):
         self.stop_writing.set()
         await asyncio.gather(*map(asyncio.wrap_future, self.writers))
@@ -153,28 +204,28 @@ class Load:
 
 
 async def upgrade(cluster, load):
-    async def replace(name, while_down=None):
-        await cluster.stop(name)
-        if while_down:
-            await while_down()
-        await cluster.start(name, "new")
-        await load.balanced(*COMPRESSION)
-        await load.progress()
+    async def diagnose():
+        async with bookkeeper.connect_admin(cluster.uri, config=ServerConfiguration(zkTimeout=30_000)) as admin:
+            diagnosis = await admin.diagnose()
+        assert not [each for each in diagnosis.findings if each.severity is Severity.DANGER]
+        return diagnosis
 
     async def is_repaired():
-        return "count: 0\n" in await cluster.command("new", "shell", "listunderreplicated", "-c")
+        return (await diagnose()).marked_ledgers == 0
 
+    await diagnose()
     await cluster.command("new", "metadata", "backup", cluster.directory / "before")
-    await replace("autorecovery")
-    await replace("broker1")
+    await load.replace("autorecovery")
+    await load.replace("broker1")
     # One more restart makes the old broker serve what the new one has stored, to a group that reads from the start.
-    await replace("broker1", lambda: load.consume(Group(cluster.servers, "late", COMPRESSION), load.sent()))
-    await replace("broker2")
-    await replace("ingest")
-    await cluster.command("new", "shell", "autorecovery", "-disable")
+    await cluster.allow("new", READER, "Read", "--group=late")
+    await load.replace("broker1", lambda: load.consume(load.group("late"), load.sent()))
+    await load.replace("broker2")
+    await load.replace("ingest")
+    await cluster.command("new", "repair", "pause")
     for name in BOOKIES:
-        await replace(name, load.progress)
-    await cluster.command("new", "shell", "autorecovery", "-enable")
+        await load.replace(name, load.progress)
+    await cluster.command("new", "repair", "resume")
     await until(is_repaired, "the copies that the bookies missed", interval=5)
     await cluster.command("new", "metadata", "backup", cluster.directory / "after")
 
@@ -184,44 +235,69 @@ async def compact_a_new_topic(cluster, load):
 
     async def has_shrunk():
         found = await asyncio.to_thread(read_all, cluster.servers, partitions)
-        return found == {partition: [(b"key", last)] for partition in partitions}
+        return all([*found[partition].values()] == [(b"key", last)] for partition in partitions)
 
     await cluster.create_topic("new", "fresh", *COMPACT)
     await load.balanced("fresh")
     partitions = partitions_of("fresh")
-    producer = ck.Producer(client_settings(cluster.servers) | {"enable.idempotence": True})
     for last in (b"first round", b"second round"):
-        for topic, index in partitions:
+        for partition in partitions:
             for value in (b"superseded", last):
-                producer.produce(topic, value, b"key", index)
-        assert await asyncio.to_thread(producer.flush, PATIENCE) == 0
+                assert await asyncio.to_thread(send, cluster.servers, WRITER, partition, b"key", value) is None
         await load.until(has_shrunk, "the new topic to shrink")
 
 
-async def test_upgrade_under_load_keeps_records_and_commits(tmp_path):
+async def enable_merging_and_name_the_file_kind(cluster, load):
+    """The new brokers merge the segments that the old ones have compacted, and the ingest keeps its checkpoint."""
+
+    async def has_merged():
+        streams = [await load.namespace.info(f"{topic}/{index}") for topic, index in partitions_of(COMPACTED)]
+        return all(stream.segments[0].merged for stream in streams)
+
+    await cluster.command("new", "stream", "enable-merging", "--force")
+    cluster.programs["ingest"] += "-o", "fileKind=deliveries"
+    await load.replace("ingest")
+    await load.until(has_merged, "the compacted topic to merge")
+    await load.check_service()
+
+
+AFTERWARDS = {"0.2.0": compact_a_new_topic, "0.3.0": enable_merging_and_name_the_file_kind}
+
+
+async def start_old_release(cluster):
+    await cluster.command("old", "shell", "initnewcluster")
+    await asyncio.gather(*(cluster.start(name, "old") for name in (*BOOKIES, "autorecovery")))
+    topics = [f"--topic={topic}" for topic in cluster.topics]
+    await cluster.allow("old", WRITER, "Write", *topics)
+    await cluster.allow("old", READER, "Read", *topics, "--group=staying", "--group=returning", "--group=-")
+    for name in (*BROKERS, "ingest"):
+        await cluster.start(name, "old")
+    await cluster.create_topic("old", cluster.topics[0])
+    await cluster.create_topic("old", cluster.topics[1], *COMPACT)
+
+
+@pytest.mark.parametrize("version", TOPICS)
+async def test_upgrade_under_load_keeps_records_and_commits(version, tmp_path):
     async with AsyncExitStack() as stack:
         zookeeper = stack.enter_context(closing(ServerThread(tmp_path / "zookeeper")))
-        cluster = Cluster(stack, tmp_path, zookeeper.server.address)
-        assert (await cluster.command("old", "version")).startswith("bookkeeper 0.2.0")
-        await cluster.command("old", "shell", "initnewcluster")
-        await asyncio.gather(*(cluster.start(name, "old") for name in (*BOOKIES, "autorecovery")))
-        for name in (*BROKERS, "ingest"):
-            await cluster.start(name, "old")
-        await cluster.create_topic("old", "events")
-        await cluster.create_topic("old", "table", *COMPACT)
+        cluster = Cluster(stack, tmp_path, zookeeper.server.address, version)
+        assert (await cluster.command("old", "version")).startswith(f"bookkeeper {version}")
+        await start_old_release(cluster)
         config = bookkeeper.ClientConfiguration(zkTimeout=30_000)
         client = await stack.enter_async_context(bookkeeper.connect(cluster.uri, config=config))
         namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client))
         async with AsyncExitStack() as threads:  # they end before the servers
             load = Load(threads, cluster, namespace)
-            await load.progress()
+            await load.check_service()
             await upgrade(cluster, load)
-            await compact_a_new_topic(cluster, load)
+            await AFTERWARDS[version](cluster, load)
             await load.progress()
             await load.finish()
         await cluster.stop("ingest")
 
-        expected = {partition: [*map(record, range(count))] for partition, count in load.sent().items()}
+        if COMPACTED in cluster.topics:
+            await load.compacted()
+        expected = {(topic, index): survivors(topic, count) for (topic, index), count in load.sent().items()}
         assert await asyncio.to_thread(read_all, cluster.servers, list(expected)) == expected
         for name in BROKERS:
             await cluster.stop(name)
@@ -229,5 +305,7 @@ async def test_upgrade_under_load_keeps_records_and_commits(tmp_path):
             lines = await cluster.command(release, "stream", "read", "lines")
             assert sorted(re.findall(rb"(?m)^line .*", lines.encode())) == load.lines
             values = await cluster.command(release, "stream", "read", "events/0")
-            assert re.findall(rb"(?m)^\d+$", values.encode()) == [value for _, value in expected["events", 0] if value]
+            assert re.findall(rb"(?m)^\d+$", values.encode()) == [
+                value for _, value in expected["events", 0].values() if value
+            ]
     assert not [log.name for log in tmp_path.glob("*-new.log") if "Traceback" in log.read_text()]

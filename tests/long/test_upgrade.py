@@ -18,7 +18,7 @@ from .process import ROOT, run
 
 pytestmark = [pytest.mark.long, pytest.mark.zookeeper]
 
-RELEASES = {"0.1.0": "4cca877c", "0.2.0": "f29ce39a"}
+RELEASES = {"0.1.0": "4cca877c", "0.2.0": "f29ce39a", "0.3.0": "1bcee8a2"}
 BOOKKEEPER = (sys.executable, "-m", "bookkeeper")
 
 
