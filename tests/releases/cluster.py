@@ -25,6 +25,7 @@ ROOT = "/proc/self/cwd"
 URI = f"sqlite://{ROOT}/meta.db"
 NAMESPACE = f"distributedlog-{URI}?namespace=/logs"
 BOOKIES = ("b1", "b2")
+COMMAND = (sys.executable, "-m", "bookkeeper")
 SHAPE = {"ensemble_size": 2, "write_quorum": 2, "ack_quorum": 2, "password": b"s"}
 DIGESTS = ("CRC32C", "CRC32", "MAC", "DUMMY")  # of ledgers 0 to 3
 STRIPED, DELETED, OPEN = 4, 5, 6
@@ -65,14 +66,14 @@ def settings(name, engine=None):
 
 
 @contextlib.contextmanager
-def running(client, engine=None, *, crash=False, names=BOOKIES, **changed):
+def running(client, engine=None, *, crash=False, names=BOOKIES, command=COMMAND, **changed):
     """Run the bookies, then stop or kill them."""
     processes = []
     try:
         for name in names:
             lines = (f"{key}={value}\n" for key, value in (settings(name, engine) | changed).items())
             Path(f"{name}.conf").write_text("".join(lines))
-            processes.append(subprocess.Popen([sys.executable, "-m", "bookkeeper", "bookie", "--conf", f"{name}.conf"]))
+            processes.append(subprocess.Popen([*command, "bookie", "--conf", f"{name}.conf"]))
         deadline = time.monotonic() + 120
         while len(client.bookie_info()) < len(names):
             assert all(process.poll() is None for process in processes), "a bookie refused to start"
@@ -185,9 +186,7 @@ def main(engine=None):
             if engine is None:
                 run_spark_jobs()
         if importlib.util.find_spec("bookkeeper.cli.metadata"):
-            subprocess.run(
-                [sys.executable, "-m", "bookkeeper", "metadata", "backup", "backup", "--uri", URI], check=True
-            )
+            subprocess.run([*COMMAND, "metadata", "backup", "backup", "--uri", URI], check=True)
     os._exit(0)  # the writers crash too
 
 

@@ -1,4 +1,4 @@
-"""Writes the states that a failed disk leaves behind, like `operated.py`. Runs against 0.3.0 and later.
+"""Writes the states that a failed disk leaves behind, like `operated.py`. Runs against 0.4.0 and later.
 
 Each state is a copy of the whole cluster, in a folder of `states`. The first disk of `b1` fails, and ledgers are
 written before and after that. Those with a single copy show a loss that a refill would hide.
@@ -23,19 +23,27 @@ from .operated import command, write_ledgers
 STATES = {
     "substituted": "The disk is back, but the bookie has not run since. The default engine has written `REPLACES`.",
     "returned": "The bookie has copied entries from the disk, and still uses the substitute.",
-    "restored": "`restore-disk` has moved the disk's files to `before-failure-1`, and salvaged them.",
-    "unsalvaged": "`restore-disk` was killed before the salvage.",
+    "copying": "`disks restore` was killed while it copied the substitute. Not recorded for 0.3.0.",
+    "unsalvaged": "`disks restore` was killed after it had moved the disk's files to `before-failure-1`.",
+    "restored": "`disks restore` has salvaged those files. Version 0.3.0 then kept them.",
     "damaged": "No disk has failed, but a read has marked an index `DAMAGED`. Only on the default engine.",
 }
 DISK = "b1/disk1"
 REPLICATED, SINGLE, OPEN, NEWER = range(4), range(4, 8), range(8, 10), range(10, 14)  # ledger ids
 ONE_COPY = {"write_quorum": 1, "ack_quorum": 1}
-KILLED_IN_SALVAGE = """
-import os, runpy, bookkeeper.cli.shell
-bookkeeper.cli.shell.disks.salvage = lambda *_: os._exit(9)
+PATCHED = """
+import asyncio, os, runpy
+os.environ["BOOKKEEPER_COMPILED"] = "0"
+import bookkeeper.{0}
+bookkeeper.{0}.{1} = lambda *_: {2}
 runpy.run_module("bookkeeper", run_name="__main__")
 """
-RESTORE = ("shell", "restore-disk", DISK, "--conf", "b1.conf")
+RESTORE = ("disks", "restore", DISK, "--conf", "b1.conf")
+
+
+def patched(module, function, result):
+    """Return the command `bookkeeper`, with one function replaced by an expression."""
+    return sys.executable, "-c", PATCHED.format(module, function, result)
 
 
 def copy_to(state):
@@ -94,7 +102,9 @@ def damage_index(engine):
 
 
 def fail_disk(engine):
-    with running(engine, diskFailureTimeoutSec=1, diskCheckInterval=200) as client:
+    """The bookie would wait for a disk with single copies. It is made to substitute it, as before a peer's loss."""
+    regardless = patched("bookie.repair.substitution", "SubstitutionCheck.allows", "asyncio.sleep(0, True)")
+    with running(engine, command=regardless, diskFailureTimeoutSec=1, diskCheckInterval=200) as client:
         Path(DISK).rename("unmounted")
         wait_until(lambda: any(Path("b1").glob("*/substitute-*/current/VERSION")), "the disk has a substitute")
         wait_until(lambda: have_copies(client, REPLICATED, 2), "the substitute is refilled")
@@ -103,6 +113,12 @@ def fail_disk(engine):
         assert not have_copies(client, SINGLE, 1)
     Path("unmounted").rename(DISK)
     assert any(Path("b1").rglob("REPLACES")) == (engine == "db")
+    assert any(Path("b1").rglob("TEMPORARY"))
+
+
+def kill_restore(module, function):
+    """Run `disks restore` until it calls this function."""
+    assert subprocess.run([*patched(module, function, "os._exit(9)"), *RESTORE]).returncode == 9
 
 
 def main(engine):
@@ -121,8 +137,10 @@ def main(engine):
         wait_until(lambda: have_copies(client, copied, 1), "the entries are copied from the disk")
     with branch("restored"):
         command(*RESTORE)
+    with branch("copying"):
+        kill_restore("bookie.node.copying", "compare_files")
     with branch("unsalvaged"):
-        assert subprocess.run([sys.executable, "-c", KILLED_IN_SALVAGE, *RESTORE]).returncode == 9
+        kill_restore("cli.shell.offline.disks", "salvage")
         assert Path(DISK, "before-failure-1").is_dir()
 
 

@@ -2,6 +2,7 @@
 
 It has compacted segments, ACLs, a declared replication factor, compressed and large Kafka records, an accepted loss
 and a bookie's record of a dropped copy. The other recordings hold the ingest checkpoint and `lastSynced`.
+From 0.4.0 on, it also has a list of removed entry logs, and a third bookie with packed fences.
 """
 
 import asyncio
@@ -9,8 +10,10 @@ import contextlib
 import gzip
 import shutil
 import sys
+from pathlib import Path
 
 import bookkeeper
+import bookkeeper.config
 import bookkeeper.sync
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
@@ -23,6 +26,8 @@ from .operated import BATCH, CENTURY, command, fetch_all, serving, succeeded, wr
 
 MOVED, PARTLY_LOST = 0, 1  # ledger ids
 GZIP = 1
+HAS_PACKED_FENCES = "packedFencesThreshold" in bookkeeper.config.ServerConfiguration.model_fields
+PACKED = "packed"  # a bookie
 COMPRESSED = [KafkaRecord(b"text " * 100, b"key", 1_700_000_000_000), KafkaRecord(bytes(2_000_000), None, 1)]
 ACLS = {
     Acl("User:shop", Operation.WRITE, ResourceType.TOPIC, "shop.", PatternType.PREFIXED),
@@ -51,6 +56,8 @@ def move_and_lose_copies(client, engine):
     with cluster.running(client, engine, **collecting):
         command("shell", "recover", "-f", "b2", "--uri", cluster.URI)
         wait_until(is_dropped, "the surplus copy is dropped")
+        if HAS_PACKED_FENCES:
+            wait_until(lambda: any(Path("b2").rglob("REMOVED_LOGS")), "its entry log is removed")
     with cluster.running(client, engine, names=(*cluster.BOOKIES, "gone")):
         write_ledgers(client, [PARTLY_LOST], ensemble_size=3, write_quorum=1, ack_quorum=1)
     shutil.rmtree("gone")
@@ -103,6 +110,9 @@ def main(engine):
             write_stream()
             asyncio.run(write_topics())
             command("metadata", "backup", "backup", "--uri", cluster.URI)
+        if HAS_PACKED_FENCES:
+            with cluster.running(client, engine, names=(PACKED,), packedFencesThreshold=1):
+                assert any(Path(PACKED).rglob("*unpack-fences*"))
 
 
 if __name__ == "__main__":

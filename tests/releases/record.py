@@ -1,8 +1,8 @@
 """Records a release for the compatibility tests: `python -m tests.releases.record COMMIT [PART...]`.
 
 Runs this package's programs against the source of that commit and stores the results in `tests/data/releases`. The
-parts are `surface`, `cluster`, and with a cluster for each storage engine, `engines`, `operated`, `extended` and
-`disks`; the default is all. Needs git, Java and the `test` extra. Never edit the results.
+parts are `surface`, `cluster`, `node`, and with a cluster for each storage engine, `engines`, `operated`, `extended`
+and `disks`; the default is all. Needs git, Java and the `test` extra. Never edit the results.
 """
 
 import os
@@ -17,6 +17,14 @@ from .cluster import ENGINES
 HERE = Path(__file__).resolve().parent
 DATA = HERE.parent / "data" / "releases"
 RELEASES = sorted(DATA.glob("*"))
+ARCHIVES = {
+    "cluster": ["cluster"],
+    "node": ["node"],
+    "engines": [f"cluster-{engine}" for engine in ENGINES],
+    **{part: [f"{part}-{engine}" for engine in ENGINES] for part in ("operated", "extended", "disks")},
+}
+"""The archives of each part. Their names are a program's module, and its argument."""
+SUFFIX = ".tar.xz"
 
 
 def portable(member):
@@ -32,35 +40,32 @@ def extract(commit, directory):
     return f"{directory}/src"
 
 
+def run(source, work, *arguments):
+    environment = {**os.environ, "PYTHONPATH": f"{source}:{HERE.parents[1]}"}
+    return subprocess.check_output([sys.executable, *arguments], cwd=work, env=environment, text=True)
+
+
+def write_archive(source, path):
+    """Run the program that `path` names against `source`, and store what it leaves behind."""
+    module, *arguments = path.name.removesuffix(SUFFIX).split("-")
+    with tempfile.TemporaryDirectory() as work:
+        run(source, work, "-m", f"tests.releases.{module}", *arguments)
+        with tarfile.open(path, "w:xz") as archive:
+            archive.add(Path(work, "states" if module == "disks" else ""), ".", filter=portable)
+
+
 def record(commit, parts):
-    target = DATA / commit
-    target.mkdir(parents=True, exist_ok=True)
+    if unknown := set(parts) - {"surface", *ARCHIVES}:
+        sys.exit(f"unknown part {min(unknown)}: choose among surface, {', '.join(ARCHIVES)}")
     with tempfile.TemporaryDirectory() as scratch:
-        source = extract(commit, scratch)
-
-        def run(work, *arguments):
-            work.mkdir(exist_ok=True)
-            environment = {**os.environ, "PYTHONPATH": f"{source}:{HERE.parents[1]}"}
-            return subprocess.check_output([sys.executable, *arguments], cwd=work, env=environment, text=True)
-
-        def store_cluster(name, module, *arguments, folder=""):
-            run(Path(scratch, name), "-m", f"{__package__}.{module}", *arguments)
-            with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
-                archive.add(Path(scratch, name, folder), ".", filter=portable)
-
-        assert run(Path(scratch), "-c", "import bookkeeper; print(bookkeeper.__file__)").startswith(scratch)
+        source, target = extract(commit, scratch), DATA / commit
+        assert run(source, scratch, "-c", "import bookkeeper; print(bookkeeper.__file__)").startswith(scratch)
+        target.mkdir(parents=True, exist_ok=True)
         if "surface" in parts:
-            (target / "surface.txt").write_text(run(Path(scratch), HERE / "surface.py"))
-        if "cluster" in parts:
-            store_cluster("cluster", "cluster")
-        for engine in ENGINES if "engines" in parts else ():
-            store_cluster(f"cluster-{engine}", "cluster", engine)
-        for part in ("operated", "extended"):
-            for engine in ENGINES if part in parts else ():
-                store_cluster(f"{part}-{engine}", part, engine)
-        for engine in ENGINES if "disks" in parts else ():
-            store_cluster(f"disks-{engine}", "disks", engine, folder="states")
+            (target / "surface.txt").write_text(run(source, scratch, HERE / "surface.py"))
+        for name in (name for part in parts for name in ARCHIVES.get(part, ())):
+            write_archive(source, target / f"{name}{SUFFIX}")
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated", "extended", "disks"])
+    record(sys.argv[1], sys.argv[2:] or ["surface", *ARCHIVES])

@@ -1,6 +1,8 @@
 """The clusters of `extended.py` open with all their state, and their compaction continues."""
 
 import asyncio
+import re
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,37 +10,41 @@ import pytest
 
 import bookkeeper
 import bookkeeper.sync
+from bookkeeper.bookie.storage.entry_log.directories import list_logs
+from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
+from bookkeeper.bookie.storage.entry_log.writer import last_log_id
 from bookkeeper.errors import LedgerRecoveryError
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.lost_entries import lost_entries
+from bookkeeper.protocol.digest import master_key
+from bookkeeper.protocol.messages import Status
+from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import encode_batch
 from bookkeeper.streams.topics.acls import Acls
-from tests.support.golden import extract
+from tests.support.bookie import RawClient, add
 
 from . import cluster, extended
+from .archives import archives, case, engine_of
 from .cluster import ENTRIES
-from .extended import MOVED, PARTLY_LOST
+from .disks import ONE_COPY, running
+from .extended import MOVED, PACKED, PARTLY_LOST
 from .operated import BATCH, command, fetch_all, serving, succeeded
-from .record import RELEASES
 
-CLUSTERS = [
-    pytest.param((release, engine), id=f"{release.name}-{engine}")
-    for release in RELEASES
-    if any(release.glob("extended-*"))
-    for engine in cluster.ENGINES
-]
+SINCE_0_4_0 = [case(each) for each in archives("extended") if each.parent.name != "803591b7"]
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(params=CLUSTERS)
-def engine(request, tmp_path, monkeypatch):
+@pytest.fixture(params=[*map(case, archives("extended"))])
+def archive(request):
+    return request.param
+
+
+@pytest.fixture
+def engine(archive, unpacked):
     """The storage engine of the cluster in the working directory."""
-    release, engine = request.param
-    extract(release / f"extended-{engine}.tar.xz", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    return engine
+    return engine_of(archive)
 
 
 def test_stored_state_is_read_and_compacted_again(engine):
@@ -56,6 +62,35 @@ async def test_backup_restores_acls_and_compaction(engine):
     async with bookkeeper.open_namespace(cluster.NAMESPACE) as namespace:
         assert await Acls(namespace).read() == extended.ACLS
         assert (await namespace.policy("prices")).compaction == extended.POLICY
+
+
+@pytest.mark.parametrize("archive", SINCE_0_4_0)
+def test_packed_fences_refuse_adds_before_and_after_unpacking(engine):
+    async def try_adds(*ids):
+        raw = RawClient(*await asyncio.open_connection("127.0.0.1", port))
+        with closing(raw.writer):
+            return [(await raw.v2(add(each, 50, master_key=master_key(b"s")))).status for each in ids]
+
+    def check_fence():
+        with running(engine, names=(PACKED,), bookiePort=port) as client:
+            unfenced = client.create_ledger(**cluster.SHAPE | ONE_COPY | {"ensemble_size": 1})
+            assert asyncio.run(try_adds(MOVED, unfenced.id)) == [Status.EFENCED, Status.EOK]
+
+    port = free_port()
+    check_fence()
+    assert re.search(r"unpacked [1-9]", command("disks", "unpack-fences", "--conf", f"{PACKED}.conf"))
+    check_fence()
+
+
+@pytest.mark.parametrize("archive", SINCE_0_4_0)
+def test_removed_logs_do_not_count_as_lost(engine):
+    files, directories = RealRuntime().files, [str(path) for path in Path("b2").glob("disk*/current")]
+    [record] = Path("b2").rglob("REMOVED_LOGS")
+    sharing = [str(record.parent)] if engine == "db" else directories  # one sequence of ids
+    present = sorted(log_id for each in sharing for log_id in list_logs(files, each))
+    last = max(last_log_id(files, each) for each in sharing)
+    assert len(present) <= last
+    assert RemovedLogs(files, str(record.parent), present, last).unexplained == []
 
 
 def check_accepted_loss(client):

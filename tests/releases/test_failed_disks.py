@@ -10,50 +10,58 @@ import bookkeeper
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import LedgerRecoveryError
 from bookkeeper.protocol.digest import digest_for
-from tests.support.golden import extract
 from tests.support.waiting import wait_until
 
 from . import cluster, disks
+from .archives import archives, case, engine_of
 from .cluster import ENTRIES
 from .disks import NEWER, OPEN, REPLICATED, SINGLE, have_copies
 from .operated import command
-from .record import RELEASES
 
+VERSION_0_3_0 = "1bcee8a2"
+SUBSTITUTED = ("substituted", "returned", "copying")
+"""From 0.4.0 on, the bookie takes the disk back in these states, which takes it half a minute."""
 CASES = [
-    pytest.param(release, engine, state, id=f"{release.name}-{engine}-{state}", marks=marks)
-    for release in RELEASES
-    if any(release.glob("disks-*"))
-    for engine in cluster.ENGINES
+    case(archive, state, long=engine_of(archive) != "db" or (is_later and state in SUBSTITUTED))
+    for archive in archives("disks")
+    for is_later in [archive.parent.name != VERSION_0_3_0]
     for state in disks.STATES
-    if state != "damaged" or engine == "db"
-    for marks in [[] if engine == "db" else [pytest.mark.long]]
+    if (state != "damaged" or engine_of(archive) == "db") and (state != "copying" or is_later)
 ]
 EVIDENCE = {
     "substituted": "*/substitute-*",
     "returned": "*/substitute-*",
-    "restored": "disk1/before-failure-1",
+    "copying": "disk1/incoming-*.tmp/**/*.part",
+    "restored": "disk1/current/VERSION",
     "unsalvaged": "disk1/before-failure-1",
     "damaged": "disk1/current/locations/DAMAGED",
 }
 
 
-@pytest.mark.parametrize(("release", "engine", "state"), CASES)
-def test_every_entry_is_read_and_the_bookie_is_writable(release, engine, state, tmp_path, monkeypatch):
-    extract(release / f"disks-{engine}.tar.xz", tmp_path)
-    monkeypatch.chdir(tmp_path / state)
+def has_substitute():
+    return any(Path("b1").glob("*/substitute-*"))
+
+
+@pytest.mark.parametrize(("archive", "state"), CASES)
+def test_every_entry_is_read_and_the_bookie_is_writable(archive, state, unpacked, monkeypatch):
+    engine = engine_of(archive)
+    monkeypatch.chdir(state)
     assert any(Path("b1").glob(EVIDENCE[state]))
+    assert has_substitute() == (state in SUBSTITUTED)
     single = [*SINGLE] if state == "damaged" else [*SINGLE, *NEWER]
     if state == "unsalvaged":
         with disks.running(engine) as client:  # the operator did not notice the interruption
             append_to_both_bookies(client)
         command(*disks.RESTORE)
     with disks.running(engine) as client:
+        if archive.parent.name != VERSION_0_3_0:
+            wait_until(lambda: not has_substitute(), "the bookie has taken its disk back")
         check_entries(client, single)
         added = append_to_both_bookies(client)
-        if engine == "db" and state in ("substituted", "returned"):  # `REPLACES` proves that they are complete
+        if engine == "db" and state in SUBSTITUTED:  # `REPLACES` proves that they are complete
             for ledger_id in OPEN:
                 check_recovery(client, ledger_id)
-    if state in ("substituted", "returned"):
+    if has_substitute():
         command(*disks.RESTORE)
     with disks.running(engine) as client:
         check_entries(client, [*single, *added])

@@ -14,15 +14,13 @@ from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.rebalance_status import read_status
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.topics import Topics, read_groups
-from tests.support.golden import extract
 from tests.support.waiting import until, wait_until
 
 from . import cluster, operated
+from .archives import archives, case, engine_of
 from .cluster import ENTRIES, RECORDS
 from .operated import BATCH, succeeded
-from .record import RELEASES
 
-CLUSTERS = [(release, engine) for release in RELEASES if any(release.glob("operated-*")) for engine in cluster.ENGINES]
 FREQUENT_COLLECTION = {
     "flushInterval": 200,
     "gcWaitTime": 500,
@@ -33,13 +31,15 @@ FREQUENT_COLLECTION = {
 }
 
 
-@pytest.fixture(params=CLUSTERS, ids=lambda each: f"{each[0].name}-{each[1]}")
-def engine(request, tmp_path, monkeypatch):
+@pytest.fixture(params=[*map(case, archives("operated"))])
+def archive(request):
+    return request.param
+
+
+@pytest.fixture
+def engine(archive, unpacked):
     """The storage engine of the cluster in the working directory."""
-    release, engine = request.param
-    extract(release / f"operated-{engine}.tar.xz", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    return engine
+    return engine_of(archive)
 
 
 def test_data_survives_background_work(engine):

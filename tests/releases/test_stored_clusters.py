@@ -1,6 +1,5 @@
 """Clusters written by earlier releases (see `cluster.py`) open with all their data, and accept new writes."""
 
-import contextlib
 import json
 import subprocess
 import sys
@@ -11,25 +10,21 @@ import pytest
 import bookkeeper
 import bookkeeper.sync
 from tests.long.process import ROOT, run
-from tests.support.golden import extract
 
 from . import cluster
+from .archives import archives, case, engine_of
 from .cluster import ENTRIES, RECORDS
-from .record import RELEASES
 
 WITHOUT_STREAMS = {"a71b183"}
-CLUSTERS = [stored for release in RELEASES for stored in sorted(release.glob("cluster*.tar.xz"))]
+WITH_INGEST = {archive.parent for archive in archives("operated")}
+
+pytestmark = pytest.mark.usefixtures("unpacked")
 
 
-def engine_of(stored):
-    return stored.name.removesuffix(".tar.xz").partition("-")[2] or None
-
-
-@pytest.mark.parametrize("stored", CLUSTERS, ids=lambda stored: f"{stored.parent.name}-{engine_of(stored)}")
-def test_stored_cluster_opens(stored, tmp_path):
-    release, engine = stored.parent.name, engine_of(stored)
-    extract(stored, tmp_path)
-    with contextlib.chdir(tmp_path), bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
+@pytest.mark.parametrize("archive", [*map(case, archives("cluster", "engines"))])
+def test_stored_cluster_opens(archive):
+    release, engine = archive.parent.name, engine_of(archive)
+    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
         check_ledgers(client)
         if release not in WITHOUT_STREAMS:
             with cluster.open_namespace() as namespace:
@@ -55,33 +50,26 @@ with spark_session("resume", "local[1]") as spark:
 
 @pytest.mark.long
 @pytest.mark.spark
-@pytest.mark.parametrize(
-    "release", [each for each in RELEASES if any(each.glob("operated-*"))], ids=lambda each: each.name
-)
-def test_ingest_resumes_from_the_stored_checkpoint(release, tmp_path):
-    extract(release / "cluster.tar.xz", tmp_path)
-    with contextlib.chdir(tmp_path), bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client):
+@pytest.mark.parametrize("archive", [case(each) for each in archives("cluster") if each.parent in WITH_INGEST])
+def test_ingest_resumes_from_the_stored_checkpoint(tmp_path):
+    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client):
         run(sys.executable, "-c", RESUME_INGEST, cwd=tmp_path, PYTHONPATH=str(ROOT))
         with cluster.open_namespace() as namespace:
             assert rows(namespace) == [*cluster.ROWS, {"id": 3, "name": "new"}]
 
 
-@pytest.mark.parametrize(
-    "stored", [each for each in CLUSTERS if engine_of(each) == "db"], ids=lambda each: each.parent.name
-)
-def test_stored_backup_is_restored_and_swapped_disks_are_refused(stored, tmp_path):
+@pytest.mark.parametrize("archive", [case(each) for each in archives("engines") if engine_of(each) == "db"])
+def test_stored_backup_is_restored_and_swapped_disks_are_refused(tmp_path):
     def command(*words):
         return subprocess.run([sys.executable, "-m", "bookkeeper", *words], capture_output=True, text=True)
 
-    extract(stored, tmp_path)
-    with contextlib.chdir(tmp_path):
-        restored = f"sqlite://{tmp_path}/restored.db"
-        assert command("metadata", "restore", "backup", "--uri", restored).returncode == 0
-        with bookkeeper.sync.connect(restored) as new, bookkeeper.sync.connect(cluster.URI) as old:
-            assert list(new.list_ledgers()) == list(old.list_ledgers())
-        for source, target in (("disk1", "spare"), ("disk2", "disk1"), ("spare", "disk2")):
-            Path("b1", source).rename(Path("b1", target))
-        refusal = command("bookie", "--conf", "b1.conf")
+    restored = f"sqlite://{tmp_path}/restored.db"
+    assert command("metadata", "restore", "backup", "--uri", restored).returncode == 0
+    with bookkeeper.sync.connect(restored) as new, bookkeeper.sync.connect(cluster.URI) as old:
+        assert list(new.list_ledgers()) == list(old.list_ledgers())
+    for source, target in (("disk1", "spare"), ("disk2", "disk1"), ("spare", "disk2")):
+        Path("b1", source).rename(Path("b1", target))
+    refusal = command("bookie", "--conf", "b1.conf")
     assert refusal.returncode != 0
     if (tmp_path / "b2/disk1/current/LABEL").exists():
         assert "its LABEL says ledger directory 2" in refusal.stderr

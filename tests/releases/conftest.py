@@ -1,0 +1,21 @@
+import pytest
+
+from tests.long.process import ROOT
+from tests.support.golden import extract
+
+from .archives import CURRENT
+from .record import write_archive
+
+
+@pytest.fixture(scope="session")
+def current_archives(tmp_path_factory):
+    return tmp_path_factory.mktemp("current")
+
+
+@pytest.fixture
+def unpacked(archive, current_archives, tmp_path, monkeypatch):
+    """Unpack the test's parameter `archive` into a new working directory."""
+    if archive.parent == CURRENT and not (archive := current_archives / archive.name).exists():
+        write_archive(ROOT / "src", archive)
+    extract(archive, tmp_path)
+    monkeypatch.chdir(tmp_path)
