@@ -10,6 +10,7 @@ from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.writers import expire_session, fence, records_of
 from bookkeeper.simulation.workloads.streams.base import namespace_on
+from bookkeeper.streams.errors import TransmitError
 from bookkeeper.streams.sender import Sender
 from tests.simulation.scenario import BOOKIES, play
 from tests.support.scale import scaled
@@ -123,6 +124,26 @@ def test_read_only_bookies_do_not_keep_an_idle_segment_from_expiring(read_only):
             await asyncio.sleep(30)
             assert (await writer.append(b"new")).segment == 2
         assert (await payloads(own))[-1] == b"new"
+
+    simulate(body)
+
+
+@pytest.mark.parametrize("roll", [False, True])
+def test_an_append_on_read_only_bookies_raises_a_transmit_error_with_or_without_a_roll(roll):
+    async def body(s, own, other):
+        writer = await own.open_writer("a")
+        await writer.append(b"old")
+        await asyncio.sleep(5)
+        for name in BOOKIES:
+            state = s.cluster.bookies[name].state
+            s.cluster.machine(name).incarnation.context.run(state.to_read_only, "a full disk", manual=True)
+        await asyncio.sleep(5)
+        if roll:
+            await writer.roll()
+        with pytest.raises(TransmitError) as raised:
+            await writer.append(b"new")
+        assert isinstance(raised.value, NotEnoughBookiesError)
+        await writer.abort()
 
     simulate(body)
 

@@ -34,7 +34,7 @@ from ..errors import (
 from ..runtime.api import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from .accumulator import BATCH_BYTES, Accumulator, Action, Batch, Command, fail_future
-from .errors import SegmentLimitError, StreamClosedError, TransmitError
+from .errors import SegmentLimitError, StreamClosedError, TransmitError, transmit_error
 from .formats.records import END_TXID
 from .ownership import Ownership
 from .packing import Run
@@ -106,6 +106,8 @@ class Sender:
         self._linger = _Timer(queue.wakeup)
         self._roll_timer = _Timer(queue.wakeup)
         self._roll_postponed = False
+        self._was_stranded = False
+        """Whether a roll has completed a segment without a successor, and none has started since."""
         self._first_sent_at: float | None = None
         """When the current segment got its first record."""
         self._sealed = False
@@ -338,7 +340,13 @@ class Sender:
     async def _start(self, first_txid: int) -> SegmentWriter:
         state = await self._store.load()
         check_first_txid(state, first_txid)
-        metadata, ledger = await self._store.start(next_number(state), first_txid)
+        try:
+            metadata, ledger = await self._store.start(next_number(state), first_txid)
+        except NotEnoughBookiesError as error:
+            if self._was_stranded:  # an append fails in the same way, whether or not its segment was completed
+                raise transmit_error(f"an entry of the stream could not be stored: {error}", error.code) from error
+            raise
+        self._was_stranded = False
         return SegmentWriter(metadata, ledger, self._policy, self._on_response)
 
     async def _roll(self, segment: SegmentWriter) -> BookKeeperError | None:
@@ -357,6 +365,7 @@ class Sender:
                 self._roll_timer.reset()
                 self._roll_timer.start(ROLL_RETRY_SECONDS)
                 return error
+            self._was_stranded = True
         await self._finish(segment)
         return None
 
