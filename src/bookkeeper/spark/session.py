@@ -207,7 +207,7 @@ def namespace_session(
         try:
             return Connected(where, opening, timeout)
         except NamespaceNotBoundError as error:
-            cause = str(error).removesuffix(": open it with create=True")
+            cause = str(error).removesuffix(": open the namespace with create=True")
             raise NamespaceNotBoundError(f"{cause}: check the URI, or run `bookkeeper stream create NAME`") from None
 
     with _CACHE.lease((where, timeout, config.model_dump_json(), replication), opened) as leased:

@@ -46,7 +46,7 @@ def test_only_spark_workers_freeze_loaded_objects(
 
 def test_a_missing_namespace_names_the_command_that_creates_it(monkeypatch):
     def refuse(*_):
-        raise NamespaceNotBoundError("there is no namespace at /a or above it: open it with create=True")
+        raise NamespaceNotBoundError("there is no namespace at /a or above it: open the namespace with create=True")
 
     monkeypatch.setattr(session, "Connected", refuse)
     monkeypatch.setattr(session, "open_namespace", lambda *_, **__: None)

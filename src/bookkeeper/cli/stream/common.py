@@ -64,7 +64,10 @@ class NamespaceOptions:
             try:
                 yield await stack.enter_async_context(opening)
             except NamespaceNotBoundError as error:
-                raise NamespaceNotBoundError(f"{error}, or run `bookkeeper stream create NAME`") from None
+                cause = str(error).removesuffix(": open the namespace with create=True")
+                raise NamespaceNotBoundError(
+                    f"{cause}: check the URI, or run `bookkeeper stream create NAME`"
+                ) from None
 
 
 def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]], as_json: bool) -> None:

@@ -68,7 +68,7 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
         if node is not None and node.data:
             return Bound(at, node.data)
         at = parent_of(at)
-    raise NamespaceNotBoundError(f"there is no namespace at {path} or above it: open it with create=True")
+    raise NamespaceNotBoundError(f"there is no namespace at {path} or above it: open the namespace with create=True")
 
 
 async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
