@@ -179,12 +179,16 @@ async def test_three_nodes_form_one_cluster_and_one_is_refilled(tmp_path, uri):
             code, error = await mistaken.refusal("--set", f"bookiePort={nodes[1].port}", *refill)
             assert (code, "is running already: pass this machine's own --address" in error) == (expected, True)
 
+        await until(lambda: list(nodes[0].directory.glob("backups/*.backup")), "a backup", pause=0.1)
         started[0].process.terminate()
         assert await started[0].ended() == 0
-        shutil.rmtree(nodes[0].directory)
-        code, error = await nodes[0].refusal()
-        assert code == 1
-        assert error.endswith("pass --refill")
+        (nodes[0].directory / "node.json").unlink()
+        for lost in (("journal", "ledgers"), ("",)):  # a backup can reach the new disk before the node stops
+            for name in lost:
+                shutil.rmtree(nodes[0].directory / name)
+            code, error = await nodes[0].refusal()
+            assert code == 1
+            assert error.endswith("pass --refill")
         await stack.enter_async_context(nodes[0].ready("--refill"))
         async with bookkeeper.connect(uri) as bk, asyncio.timeout(SECONDS):
             while 0 not in await bk.list_entries_of(ledger.id, f"127.0.0.1:{nodes[0].port}"):

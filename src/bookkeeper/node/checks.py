@@ -114,7 +114,7 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     count = f" --bookies {len(known)}" if len(known) > len(plan.bookies) else ""
     if known and (count or not plan.options.refill):
         raise ConfigurationError(
-            f"the cluster has stored data on {', '.join(known)}, but {plan.directory.path} is empty: mount its disk, "
+            f"the cluster has stored data on {', '.join(known)}, but {plan.directory.path} has none: mount its disk, "
             f"or correct --dir or --address. If the data is lost, pass --refill{count}"
         )
 

@@ -64,7 +64,7 @@ def describe(plan: Plan, address: str, members: Sequence[Member]) -> Iterator[st
     config, options, resources, ports = plan.config, plan.options, plan.resources, list(plan.bookies)
     sizes = f"{resources.memory / GIB:.1f} GiB of memory and {resources.disk / GIB:.0f} GiB of disk"
     chosen = f"for {resources.cores} cores, {sizes}"
-    reason = "as requested" if options.bookies else "as before" if plan.has_data else chosen
+    reason = "as requested" if options.bookies else "as many as before" if plan.has_data else chosen
     span = f"{ports[0]}" + (f"-{ports[-1]}" if len(ports) > 1 else "")
     rate = f"{config.compactionRateByBytes / MIB:.0f} MiB/s" if config.isThrottleByBytes else "the configured rate"
     scheme = "https" if config.httpServerTlsEnable else "http"
@@ -122,7 +122,7 @@ class _NodeSupervisor(Supervisor):
         async with self._one_probe:
             known_id = self._instance_id
             self._instance_id = await checks.await_cluster(self._runtime, self._plan, known_id=known_id)
-            if known_id is None and not self._plan.has_data:
+            if known_id is None and not (self._plan.record or self._plan.cookies):  # backups alone are no data
                 await checks.check_is_new(self._runtime, self._plan, self._address)
 
     def failure_code(self, child: Child, code: int) -> int | None:
