@@ -42,7 +42,7 @@ def too_few_bookies(snapshot: Snapshot) -> Finding | None:
         Severity.DANGER if len(snapshot.writable) < in_use else Severity.WARNING,
         f"{what}: ledgers with ensemble size {needed} cannot be created on running bookies alone, and failed bookies "
         "cannot be replaced",
-        "start more bookies, or use a smaller ensemble size",
+        "start more bookies, such as any that are down, or use a smaller ensemble size",
     )
 
 
@@ -58,7 +58,8 @@ def lost_bookies(snapshot: Snapshot) -> Finding | None:
         "lost-bookies",
         Severity.WARNING,
         f"bookies down: {listed(snapshot.down)}" + (f"; no ledger needs {listed(empty)}" if empty else ""),
-        "restart them, unless their log says that they wait for a disk; "
+        "restart them, unless their log says that they wait for a disk. If a disk is lost, follow 'Replace a "
+        "disk' in docs/failures.md (a node needs --refill). With a spare machine, you can instead "
         f"remove a permanently lost bookie with {removal}",
     )
 
