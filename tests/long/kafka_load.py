@@ -98,18 +98,26 @@ class Group:
 
 
 def read_all(servers, partitions):
-    """Return the keys and values of each partition by offset, from its start to its current end."""
+    """Return the keys and values of each partition by offset, from its start to its current end.
+
+    The client reports the end of a partition only after an empty fetch, which never comes beside a steady producer.
+    """
     settings = {"group.id": "-", "enable.auto.commit": False, "enable.partition.eof": True}
     records, unfinished = defaultdict(dict), set(partitions)
     with closing(ck.Consumer(client_settings(servers, READER) | settings)) as consumer:
-        consumer.assign([ck.TopicPartition(*partition, 0) for partition in partitions])
+        starts = {partition: ck.TopicPartition(*partition, 0) for partition in partitions}
+        consumer.assign(list(starts.values()))
         while unfinished:
             message = consumer.poll(PATIENCE)
             assert message is not None, f"no response for {unfinished}"
             if not message.error():
-                found = records[message.topic(), message.partition()]
+                partition = message.topic(), message.partition()
+                found = records[partition]
                 assert message.offset() > next(reversed(found), -1), f"offset {message.offset()} is out of order"
                 found[message.offset()] = message.key(), message.value()
+                _, end = consumer.get_watermark_offsets(starts[partition], cached=True)  # as of the latest fetch
+                if message.offset() + 1 == end:
+                    unfinished.discard(partition)
             elif message.error().code() == ck.KafkaError._PARTITION_EOF:
                 unfinished.discard((message.topic(), message.partition()))
     return records
