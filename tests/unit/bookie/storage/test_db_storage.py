@@ -16,7 +16,6 @@ import pytest
 from bookkeeper.bookie.file_names import log_name
 from bookkeeper.bookie.storage import partition
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage, directory_options, memory_budget
-from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.bookie.storage.write_cache import LedgerBuffer
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import (
@@ -710,13 +709,14 @@ async def test_entry_logs_are_closed_even_if_the_index_fails_to_close(tmp_path, 
     async with opened(tmp_path) as storage:
         await storage.read_entry(1, 0)
         (log,) = storage.directories[0].reads._logs.open_logs.values()
-        log, close = weakref.ref(log.file), LocationIndex.close
+        index_class = type(storage.directories[0]._flusher.locations)  # differs between the engines
+        log, close = weakref.ref(log.file), index_class.close
 
         def fail(index):
             close(index)
             raise OSError(errno.EROFS, "Read-only file system")
 
-        monkeypatch.setattr(LocationIndex, "close", fail)
+        monkeypatch.setattr(index_class, "close", fail)
         with pytest.raises(OSError, match="Read-only"):
             await storage.close()
         assert log() is None
