@@ -176,8 +176,8 @@ test-interop-history: jdk setup ### random operations on a mixed Java and Python
 	$(COMPILED) $(BIN)/pytest tests/interop/test_history.py -m interop --rounds $(ROUNDS) --seed $(SEED)
 
 .PHONY: compatibility
-compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/interop-results.md
-	for version in 4.17.3 4.18.0; do \
+compatibility: jdk setup ### test against 4.17.3 and 4.18.2 and regenerate docs/interop-results.md
+	for version in 4.17.3 4.18.2; do \
 	  PEER_VERSION=$$version $(COMPILED) $(PARALLEL) tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
 	done
 
@@ -312,7 +312,7 @@ MEASURED ?= 10
 WARM ?= 30
 bench-compare: jdk setup ### full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=30; JDK, Maven)
 	status=0; for case in java features latency repair pulsar; do \
-	  $(BIN)/python -m bench $$case --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --peers 4.17.3 4.18.0 || status=1; \
+	  $(BIN)/python -m bench $$case --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --peers 4.17.3 4.18.2 || status=1; \
 	done; exit $$status
 
 .PHONY: bench-main
