@@ -12,7 +12,8 @@ from tests.interop.support.report import verifies
 from tests.support.bookie import RawClient, add
 from tests.support.cli import command
 
-REFUSAL = {DB: "InvalidProtocolBufferException", SORTED: 'For input string: "run-bookkeeper-disks-unpack-fences"'}
+REFUSAL = {DB: "LedgerMetadataIndex.<init>", SORTED: 'For input string: "run-bookkeeper-disks-unpack-fences"'}
+"""Part of Java's stack trace. The class of the first exception depends on the version."""
 
 
 @pytest.mark.parametrize("engine", [DB, SORTED])
