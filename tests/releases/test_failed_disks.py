@@ -61,7 +61,8 @@ def test_every_entry_is_read_and_the_bookie_is_writable(archive, state, unpacked
         if engine == "db" and state in SUBSTITUTED:  # `REPLACES` proves that they are complete
             for ledger_id in OPEN:
                 check_recovery(client, ledger_id)
-    if has_substitute():
+    # The old files of the other engines have no usable index, so only this command salvages their open ledgers.
+    if has_substitute() or (engine != "db" and state in SUBSTITUTED):
         command(*disks.RESTORE)
     with disks.running(engine) as client:
         check_entries(client, [*single, *added])
