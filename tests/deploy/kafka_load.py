@@ -70,11 +70,26 @@ class Follower(logging.Handler):
                 raise KafkaException(error)
 
 
+class EpochBumps(logging.Handler):
+    """Collects librdkafka's reasons for a new producer epoch, in which no broker can recognize an earlier batch."""
+
+    def __init__(self):
+        super().__init__()
+        self.lines, logger = deque(), logging.Logger("producer")
+        logger.addHandler(self)
+        self.settings = {"debug": "eos", "log_level": 7, "logger": logger}
+
+    def emit(self, record):
+        if "bump" in (line := record.getMessage()).lower():
+            self.lines.append(f"{record.created:.3f} {line[:300]}")
+
+
 def produce(servers, run):
     """Yield events for ever. After SIGTERM, produce no more, and yield "finished" once nothing is in flight."""
     settings, stopped, delivered = {**CLIENT, "bootstrap.servers": servers}, [], []
     signal.signal(signal.SIGTERM, lambda *_: stopped.append(True))
-    producer = Producer({**settings, "enable.idempotence": True, "message.timeout.ms": 0})
+    bumps = EpochBumps()
+    producer = Producer({**settings, **bumps.settings, "enable.idempotence": True, "message.timeout.ms": 0})
     followers = [Follower(settings, group) for group in GROUPS]
     sent = 0
     while True:
@@ -88,6 +103,8 @@ def produce(servers, run):
             assert not error, f"record {message.key()} failed: {error}"
             yield "acknowledged", record_of(message), time.time(), message.latency()
         delivered.clear()
+        while bumps.lines:
+            yield "bumped", bumps.lines.popleft()
         for follower in followers:
             for record in follower.records():
                 yield "consumed", record, follower.group
@@ -141,7 +158,7 @@ def create_topic(servers):
 def check(servers):
     """Print a line after every 500 acknowledgements. A later call on the same topic is a later run."""
     create_topic(servers)
-    seen = {"acknowledged": [], "consumed": []}
+    seen = {"acknowledged": [], "consumed": [], "bumped": []}
     for event, *fields in produce(servers, int(time.time())):
         if event == "finished":
             break
@@ -149,8 +166,8 @@ def check(servers):
         if event == "acknowledged" and not len(seen[event]) % 500:
             print("acknowledged", len(seen[event]))
     stored = [record for _, record in read(servers)]
-    if faults := violations(stored, **seen):
-        sys.exit(summary(faults))
+    if faults := violations(stored, seen["acknowledged"], seen["consumed"]):
+        sys.exit(f"{summary(faults)}; the producer's epoch bumps: {seen['bumped']}")
     print(f"verified {len(seen['acknowledged'])} of {len(stored)} stored records")
 
 

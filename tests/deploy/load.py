@@ -18,6 +18,7 @@ class Load:
 
     def __init__(self, host, servers):
         self._host, self._servers, self._run = host, servers, 0
+        self._epoch_bumps = []
         self.acknowledged, self.consumed = {}, set()
         """`acknowledged` maps each record to the time and the latency of its acknowledgement."""
 
@@ -49,6 +50,8 @@ class Load:
             elif event == "consumed":
                 self.consumed.add(record := Record(*fields[0]))
                 self._consumed_by[fields[1]].add(record[:2])
+            elif event == "bumped":
+                self._epoch_bumps += fields
             self._finished |= event == "finished"
 
     async def _until(self, condition, what):
@@ -92,4 +95,4 @@ class Load:
 
     async def verify(self):
         faults = violations(await self.stored(), self.acknowledged, self.consumed)
-        assert not faults, summary(faults)
+        assert not faults, f"{summary(faults)}; the producer's epoch bumps: {self._epoch_bumps}"
