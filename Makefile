@@ -309,14 +309,14 @@ bench: setup ### CPU time per entry of appends, reads, repair and recovery
 .PHONY: bench-compare
 PAIRS ?= 3
 MEASURED ?= 10
-WARM ?= 30
-bench-compare: jdk setup ### full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=30; JDK, Maven)
+WARM ?= 60
+bench-compare: jdk setup ### full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=60; JDK, Maven)
 	status=0; for case in java features latency repair pulsar; do \
 	  $(BIN)/python -m bench $$case --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --peers 4.17.3 4.18.2 || status=1; \
 	done; exit $$status
 
 .PHONY: bench-main
-bench-main: jdk setup ## the main rows of the comparison (WARM=30; JDK, Maven)
+bench-main: jdk setup ## the main rows of the comparison (WARM=60; JDK, Maven)
 	$(BIN)/python -m bench java --warm $(WARM)
 
 .PHONY: bench-cpu

@@ -57,14 +57,14 @@ OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "gb": (positive, "gigabytes of payload"),
 }
 
-_JAVA = {"pairs": 2, "seconds": 15.0, "warm": 30.0, "peers": ["4.17.3"], "preload": 0, "scale": 1.0}
+_JAVA = {"pairs": 2, "seconds": 15.0, "warm": 60.0, "peers": ["4.17.3"], "preload": 0, "scale": 1.0}
 
 CASES = {
     "java": Case("compare.throughput", "appends and reads against Apache BookKeeper", _JAVA | {"preload": 5_000_000}),
     "features": Case("compare.features", "striping, tailing, isolation and creates", _JAVA | {"seconds": 5.0}),
     "latency": Case("compare.latency", "append latency at fixed rates on 5,000 ledgers", _JAVA | {"seconds": 10.0}),
     "repair": Case("compare.repair", "re-replication after the loss of a bookie", _JAVA | {"ledgers": 500}),
-    "pulsar": Case("compare.pulsar", "a Pulsar broker on both kinds of bookie", _JAVA | {"warm": 60.0}),
+    "pulsar": Case("compare.pulsar", "a Pulsar broker on both kinds of bookie", _JAVA | {"warm": 120.0}),
     "targets": Case(
         "targets",
         "the speed targets, against Java and an earlier checkout",
@@ -82,7 +82,7 @@ CASES = {
     ),
     "aged": Case("aged", "operations on year-old streams against new ones", {"pairs": 5, "days": 365, "scale": 1.0}),
     "compaction": Case("compaction", "compacting a keyed stream, and reading it", {"scale": 1.0}),
-    "kafka": Case("kafka.protocol", "our broker against Apache Kafka", {"pairs": 2, "seconds": 15.0, "warm": 40.0}),
+    "kafka": Case("kafka.protocol", "our broker against Apache Kafka", {"pairs": 2, "seconds": 15.0, "warm": 150.0}),
     "broker": Case(
         "kafka.broker",
         "our broker with ACLs, compaction and many partitions",

@@ -125,10 +125,9 @@ class Operations:
 
 def measure(kind: str, size: int, run: Run) -> None:
     """Compare the scans at the smaller size. At the larger, compare the first start, and run only our scans."""
-    both = (OURS, run.baseline)
-    plan = dict.fromkeys(OPERATIONS, both)
+    plan = dict.fromkeys(OPERATIONS, run.checkouts)
     if size != SIZES[0]:
-        plan = dict.fromkeys(OPERATIONS, (OURS,)) | {FIRST_START: both}
+        plan = dict.fromkeys(OPERATIONS, (OURS,)) | {FIRST_START: run.checkouts}
     store = run.hold(mock_cluster(kind, run.hold(working_copy(_filled(run, kind, size)))))
     operations = Operations(run, store, run.scaled(size, LEAST_LEDGERS))
     for operation, systems in plan.items():

@@ -37,6 +37,11 @@ class Run:
             raise ValueError("this part needs --baseline DIRECTORY")
         return System("baseline", checkout=self.options.baseline)
 
+    @property
+    def checkouts(self) -> tuple[System, ...]:
+        """This checkout, and the baseline if there is one."""
+        return (OURS,) if self.options.baseline is None else (OURS, self.baseline)
+
     def scaled(self, count: int, least: int = 1) -> int:
         return max(least, round(count * self.options.scale))
 

@@ -94,7 +94,7 @@ def _quotient(row: str, figure: str, *, inverse: bool = False) -> Callable[[Resu
 
     def values(results: Results) -> list[float]:
         sides = list(results.rows.get(row, ()))[:2]
-        return results.quotients(row, figure, *(sides[::-1] if inverse else sides)) if sides else []
+        return results.quotients(row, figure, *(sides[::-1] if inverse else sides)) if len(sides) == 2 else []
 
     return values
 

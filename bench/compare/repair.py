@@ -1,6 +1,7 @@
 """Unthrottled re-replication after one of five bookies is killed, while a writer appends every few milliseconds.
 
-The time runs from the end of the bookie's session until no ledger names it. Short runs include the warm-up of the JVMs.
+The time runs from the end of the bookie's session until no ledger names it. The repair of a sixth bookie comes first,
+as a warm-up.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from .. import meter
 from ..clients import fill
 from ..results import Figures
 from ..run import Run
-from ..servers import Cluster, System, connected
+from ..servers import Bookie, Cluster, System, connected
 from .clusters import new_cluster, systems
 
 SETTINGS = {
@@ -45,7 +46,7 @@ async def _append_until_cancelled(uri: str, latency: Histogram) -> None:
             await asyncio.sleep(0.005)
 
 
-async def _repair(cluster: Cluster, zk: KazooClient) -> Figures:
+async def _repair(cluster: Cluster, lost: Bookie, zk: KazooClient) -> Figures:
     """Only the number of marks is polled until it is 0, because a scan would delay the writer in this process."""
 
     async def marks() -> int:
@@ -53,7 +54,7 @@ async def _repair(cluster: Cluster, zk: KazooClient) -> Figures:
         stat = await asyncio.to_thread(zk.exists, MARKS)
         return stat.children_count if stat else 0
 
-    lost, latency = cluster.bookies[0], Histogram()
+    latency = Histogram()
     async with connected(cluster.uri) as driver, asyncio.timeout(LIMIT_SECONDS), asyncio.TaskGroup() as tasks:
         writing = tasks.create_task(_append_until_cancelled(cluster.uri, latency))
         await asyncio.to_thread(lost.stop, signal.SIGKILL)
@@ -70,13 +71,15 @@ async def _repair(cluster: Cluster, zk: KazooClient) -> Figures:
 
 
 def _measure(run: Run, system: System, entries: int, size: int) -> Figures:
-    with new_cluster(run, system, 5, **SETTINGS) as cluster:
+    with new_cluster(run, system, 6, **SETTINGS) as cluster:
         asyncio.run(fill(cluster.uri, run.options.ledgers, entries, size))
         meter.wait_idle()
         zk = KazooClient(cluster.store.server.address, timeout=60)
         zk.start()
         try:
-            return asyncio.run(_repair(cluster, zk))
+            asyncio.run(_repair(cluster, cluster.bookies[0], zk))
+            meter.wait_idle()
+            return asyncio.run(_repair(cluster, cluster.bookies[1], zk))
         finally:
             zk.stop()
             zk.close()

@@ -11,7 +11,7 @@ from itertools import repeat
 from .. import meter
 from ..results import Figures
 from ..run import Run
-from ..servers import OURS, Cluster, Process, System
+from ..servers import Cluster, Process, System
 from . import topics
 from .protocol import Endpoint, our_cluster
 
@@ -46,7 +46,7 @@ def _take_over(cluster: Cluster, partitions: int) -> Figures:
 
 def takeover(run: Run) -> None:
     partitions, sides = run.scaled(PARTITIONS), {}
-    for system in (OURS, run.baseline):
+    for system in run.checkouts:
         cluster = our_cluster(run, system, "zookeeper")
         with cluster.broker(*SESSION) as (_, servers):
             topics.create(servers, "wide", partitions)
@@ -72,5 +72,5 @@ def _with_backlog(run: Run, system: System) -> Endpoint:
 
 
 def backlog(run: Run) -> None:
-    endpoints = {system.name: _with_backlog(run, system) for system in (OURS, run.baseline)}
+    endpoints = {system.name: _with_backlog(run, system) for system in run.checkouts}
     run.compare(BACKLOG, {name: partial(each.run_client, "read", "backlog", 1024) for name, each in endpoints.items()})

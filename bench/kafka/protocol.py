@@ -66,8 +66,8 @@ def _endpoints(run: Run) -> dict[str, Endpoint]:
     broker, servers = run.hold(cluster.broker())
     ours = Endpoint(servers, [broker.pid, *cluster.pids], cached_bytes=BrokerConfiguration().tail_cache_bytes)
     kafka = Endpoint(*run.hold(apache.brokers(run.directory())), synced=True)
-    # A JVM compiles code by the number of requests, so small ones get most of the time.
-    for workload, share in (("alone", 0.4), ("tail", 0.4), ("read", 0.1), ("follow", 0.1)):
+    # A JVM compiles code by the number of calls, so small requests come first.
+    for workload, share in (("alone", 0.25), ("tail", 0.2), ("write", 0.35), ("read", 0.1), ("follow", 0.1)):
         kafka.measure(workload, 100, run.options.warm * share)
     return {OURS.name: ours, "Kafka, synced": kafka, "Kafka, default": replace(kafka, synced=False)}
 

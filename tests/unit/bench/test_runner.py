@@ -125,6 +125,7 @@ def test_targets_are_met_missed_or_not_measured():
     results = fixed_rates()
     results.rows["Audit, 100,000 ledgers on etcd"] = {"ours": [{"CPU s": 3.0}], "baseline": [{"CPU s": 12.0}]}
     results.rows["Audit, 1,000,000 ledgers on etcd"] = {"ours": [{"CPU s": 36.0}]}
+    results.rows["A new bookie, 1,000,000 ledgers on etcd"] = {"ours": [{"CPU s": 30.0}]}  # without a baseline
     results.rows["Java's client, 1 KB"] = {"ours": [{"bookies' CPU µs": 10.0}], "Java": [{"bookies' CPU µs": 30.0}]}
     measured = [
         line.split(" | ")[1:] for line in targets.summary(results).splitlines()[2:] if "not measured" not in line
