@@ -55,8 +55,12 @@ def _reader(run: Run, cluster: Cluster, step: int, window: int) -> Callable[[], 
         return lambda: {"entries/s": driver.run(run.options.seconds)["reads_per_s"]}
     words = [ledger, "--ranges", "--step", step, "--window", window, "--protocol", "v3", *["--scatter"] * (step == 1)]
     read = partial(run_ours, cluster.uri, "read", *words)
-    read("--once", "--seconds", 60)
-    return lambda: {"entries/s": read("--seconds", run.options.seconds)["entries_per_second"]}
+
+    def measure() -> Figures:
+        read("--once", "--seconds", 60)  # an earlier pass may have used the write cache, which a flush has emptied
+        return {"entries/s": read("--seconds", run.options.seconds)["entries_per_second"]}
+
+    return measure
 
 
 def reads(row: str, step: int, window: int, run: Run) -> None:
