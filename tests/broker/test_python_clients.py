@@ -12,6 +12,8 @@ import pytest
 from confluent_kafka import admin as ck_admin
 
 import bookkeeper.sync
+from bookkeeper.broker.appender import Appender
+from bookkeeper.broker.errors import Code, KafkaError
 from tests.support.waiting import wait_until
 
 NOW = int(time.time() * 1000)
@@ -173,3 +175,25 @@ def test_kafka_python(servers, name):
         assert f"{name}-2" in admin.list_topics()
         assert name in [group["group_id"] for group in admin.list_groups()]
         admin.delete_topics([f"{name}-2"])
+
+
+def test_librdkafka_repeats_no_record_if_a_writer_fails_between_its_batches(servers, name, monkeypatch):
+    """Of three batches in flight, the failed writer has stored only the first, and the third meets its successor."""
+    append, timed_out, in_doubt = Appender.append, KafkaError(Code.REQUEST_TIMED_OUT), []
+
+    def fail_twice(self, batch, done):
+        if batch.sequence == 1:
+            append(self, batch, lambda _: None)
+        if batch.sequence in (1, 2):
+            in_doubt.append(done)
+            return
+        if batch.sequence == 3:
+            monkeypatch.undo()
+            for each in in_doubt:
+                each(timed_out)
+        append(self, batch, done)
+
+    monkeypatch.setattr(Appender, "append", fail_twice)
+    records = [(None, b"%d" % number, [], NOW) for number in range(4)]
+    assert send(servers, name, records, **{"enable.idempotence": True, "batch.num.messages": 1}) == [0, 1, 2, 3]
+    assert len(in_doubt) == 2

@@ -5,7 +5,9 @@ from collections import Counter
 
 import pytest
 
-from bookkeeper.broker import appender, producers
+from bookkeeper.broker import appender, producers, retries
+from bookkeeper.broker.errors import Code, KafkaError
+from bookkeeper.broker.partition import Partition
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
@@ -57,3 +59,20 @@ def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch)
     monkeypatch.setattr(producers.ProducerTable, "add", all_stored)
     with pytest.raises(AssertionError, match=r"is not there|in place of"):
         [check_seed(seed, OPTIONS) for seed in range(5)]
+
+
+async def open_at_the_second_attempt(self, open_writer=Partition._open_writer):
+    """A writer fails and recovers between two batches in flight. Random faults rarely end that quickly."""
+    self.refused = not getattr(self, "refused", False)
+    if self.refused:
+        raise KafkaError(Code.NOT_ENOUGH_REPLICAS)
+    return await open_writer(self)
+
+
+@pytest.mark.long
+def test_batches_behind_a_failed_one_are_retried_and_the_workload_detects_if_not(monkeypatch):
+    monkeypatch.setattr(Partition, "_open_writer", open_at_the_second_attempt)
+    assert all(check_seed(seed, OPTIONS).counts["produce retries"] for seed in range(10))
+    monkeypatch.setattr(retries, "RETRIABLE", set())
+    with pytest.raises(AssertionError, match="OUT_OF_ORDER_SEQUENCE_NUMBER"):
+        [check_seed(seed, OPTIONS) for seed in range(10)]

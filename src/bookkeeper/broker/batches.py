@@ -115,6 +115,14 @@ class Decompressor:
         )
 
 
+def producer_of(data: bytes) -> tuple[int, int]:
+    """Return the producer id and sequence number of a batch that was not validated, or -1 for both if it has none."""
+    if len(data) < HEADER_SIZE or data[PREFIX.size] != MAGIC:
+        return -1, -1
+    *_, producer_id, _, sequence, _ = _FIELDS.unpack_from(data, _FIELDS_AT)
+    return producer_id, sequence
+
+
 def parse_batch(
     data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor, largest: int = LARGEST_RECORD
 ) -> ProducedBatch:

@@ -10,13 +10,14 @@ from ..errors import BookKeeperError
 from ..streams.internal import Operation, ResourceType
 from . import wire
 from .authorizer import TOPIC
-from .batches import Decompressor, ProducedBatch, parse_batch
+from .batches import Decompressor, ProducedBatch, parse_batch, producer_of
 from .connection import Reply
 from .errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
 from .memory import Pool
 from .messages import Message, Request
 from .pacing import ELEMENTS_PER_ITERATION
 from .partition import Partition, Partitions, Shared
+from .retries import ExpectedRetries
 from .stats import Traffic
 
 WORK_PER_ITERATION = 4 << 20
@@ -64,6 +65,7 @@ class ProducerApis:
         self._traffic = traffic
         self._wall_ms = shared.runtime.wall_ms
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
+        self._retries = ExpectedRetries()
         self._work = 0
 
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
@@ -103,7 +105,7 @@ class ProducerApis:
             batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
         except KafkaError as error:
             self._traffic.failed("Produce", error)
-            produce.fail(result, error)
+            produce.fail(result, self._retries.failed(name, index, *producer_of(data), error))
             return result
         finally:
             produce.size += (size := len(data) + decompressor.output_bytes - before)
@@ -128,10 +130,13 @@ class ProducerApis:
     ) -> None:
         self._pool.release(batch.size)
         result["log_start_offset"] = partition.log.start
+        identity = partition.topic.name, partition.index, batch.producer_id, batch.sequence
         if isinstance(outcome, KafkaError):
+            outcome = self._retries.failed(*identity, outcome)
             self._traffic.failed("Produce", outcome)
             produce.fail(result, outcome)
         else:
+            self._retries.stored(*identity)
             result["base_offset"], result["log_append_time_ms"] = outcome, batch.append_time
             self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
         produce.finish_one()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from bookkeeper.broker import producers
-from bookkeeper.broker.errors import KafkaError
+from bookkeeper.broker import producers, retries
+from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.producers import Marker, ProducerTable
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 from bookkeeper.streams.segment_writer import SegmentWriter
@@ -100,6 +100,49 @@ async def test_a_duplicate_is_not_acknowledged_before_its_original(k):
     k.sim.world.heal()
     assert await k.send(b"b", producer=(me, 0, 1)) == 1
     assert await k.values() == [b"a", b"b"]
+
+
+async def attempt(k, producer_id, sequence, broker="k1"):
+    """Send a batch once, and return the name of its error code."""
+    request = produce_request("t", 0, batch_of(b"%d" % sequence, producer=(producer_id, 0, sequence)))
+    response = await k.client.call(k.brokers.address(broker), "Produce", **request)
+    return Code(produce_result(response)["error_code"]).name
+
+
+@simulated()
+async def test_batches_behind_one_that_timed_out_get_its_error_until_it_is_stored(k):
+    await k.create()
+    me, other = await k.producer_id(), await k.producer_id()
+    assert await attempt(k, me, 0) == "NONE"
+    for bookie in k.sim.cluster.names:
+        k.sim.cut("k1", bookie)
+    assert await attempt(k, me, 1) == "REQUEST_TIMED_OUT"
+    k.sim.world.heal()
+    await k.send(b"opens a writer")
+    assert await attempt(k, me, 3) == "REQUEST_TIMED_OUT"
+    assert await attempt(k, other, 3) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
+    assert [await attempt(k, me, sequence) for sequence in (1, 3)] == ["NONE", "OUT_OF_ORDER_SEQUENCE_NUMBER"]
+
+
+@simulated(brokers=2)
+async def test_a_new_leader_reports_a_gap_that_outlasts_the_batches_in_flight(k):
+    await k.create()
+    me, leader = await k.producer_id(), await k.leader()
+    [other] = set(k.brokers.running) - {leader}
+    assert await attempt(k, me, 0, other) == "NOT_LEADER_OR_FOLLOWER"
+    await k.brokers.stop(leader)
+    await k.send(b"reaches the new leader")
+    codes = [await attempt(k, me, 1, other) for _ in range(6)]
+    assert codes == ["NOT_LEADER_OR_FOLLOWER"] * 4 + ["OUT_OF_ORDER_SEQUENCE_NUMBER"] * 2
+
+
+def test_only_the_newest_failures_are_remembered_and_a_retry_reports_its_own_gap(monkeypatch):
+    monkeypatch.setattr(retries, "MAX_FAILURES", 2)
+    expected, gap = retries.ExpectedRetries(), KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
+    for producer_id in (1, 2, 1, 3):
+        expected.failed("t", 0, producer_id, 5, KafkaError(Code.NOT_ENOUGH_REPLICAS))
+    assert [expected.failed("t", 0, producer_id, 6, gap) is gap for producer_id in (1, 2, 3)] == [False, True, False]
+    assert expected.failed("t", 0, 3, 5, gap) is gap
 
 
 @simulated()

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import count
 
 from ....broker.errors import Code
+from ....broker.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....streams.namespace import Namespace
@@ -86,14 +87,26 @@ class BrokerWorkload(Preset):
             await asyncio.sleep(self.rng.uniform(0.4, 2))
 
     async def _send(self, client: KafkaClient, partition: int, batches: deque[tuple[bytes, list[bytes]]]) -> None:
+        """Send the batches, with delays as in a network. None may be reported as out of sequence, even after a failed
+        one, because librdkafka would then repeat records in a new epoch."""
         connection = await client.connect(await client.leader(TOPIC, partition))
-        responses = [connection.send("Produce", **produce_request(TOPIC, partition, batch)) for batch, _ in batches]
-        self.busy()
+        responses: list[asyncio.Future[Message]] = []
+        for batch, _ in batches:
+            if responses and self.rng.random() < 0.3:
+                await asyncio.sleep(self.rng.uniform(0, 1))
+            responses.append(connection.send("Produce", **produce_request(TOPIC, partition, batch)))
+            self.busy()
+        failure = None
         for response in responses:
-            result = checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))
-            offset = result["base_offset"]
-            for index, value in enumerate(batches.popleft()[1]):
-                self.acknowledged[value] = partition, offset if offset < 0 else offset + index
+            try:
+                offset = checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))["base_offset"]
+            except RequestFailed as error:
+                failure = error
+            if failure is None:
+                for index, value in enumerate(batches.popleft()[1]):
+                    self.acknowledged[value] = partition, offset if offset < 0 else offset + index
+        if failure is not None:
+            raise failure
 
     async def native_writer(self, namespace: Namespace) -> None:
         """Occasionally bypass the Kafka brokers: lock the stream that stores a topic partition and append a record
