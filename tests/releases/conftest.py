@@ -1,5 +1,6 @@
 import pytest
 
+from bookkeeper.spark.session import close_idle
 from tests.long.process import ROOT
 from tests.support.golden import extract
 
@@ -19,3 +20,5 @@ def unpacked(archive, current_archives, tmp_path, monkeypatch):
         write_archive(ROOT / "src", archive)
     extract(archive, tmp_path)
     monkeypatch.chdir(tmp_path)
+    yield
+    close_idle()  # all archives have the same URI, so the next test would reuse a connection to this one
