@@ -16,6 +16,7 @@ from ..metadata.backup_status import read_backup_summary
 from ..metadata.bookie_records import BookieRecords
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.members import HasMembers
 from ..metadata.rebalance_status import read_status
 from ..metadata.restores import RestoreRecords
 from ..types import BookieId
@@ -46,6 +47,8 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot = Snapshot(initialised=await driver.admin.exists(), now_ms=runtime.wall_ms())
     if not snapshot.initialised:
         return snapshot
+    if isinstance(driver, HasMembers):
+        snapshot.members = await driver.check_members()
     snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value

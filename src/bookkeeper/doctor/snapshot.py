@@ -12,6 +12,7 @@ from ..client.placement.topology import host_of
 from ..metadata.api import BookieServiceInfo
 from ..metadata.backup_status import BackupSummary
 from ..metadata.bookie_records import DiskReport
+from ..metadata.members import Members
 from ..metadata.rebalance_status import RebalanceStatus
 from ..metadata.restores import HoldStatus
 from ..types import BookieId
@@ -137,6 +138,7 @@ class Snapshot:
     restore: HoldStatus | None = None
     """The suspension of garbage collection after a restore of the metadata store, if one is in effect."""
     backups: BackupSummary = field(default_factory=BackupSummary)
+    members: Members = field(default_factory=Members)
     rebalance: RebalanceStatus | None = None
     """The status of the latest `rebalance --apply`."""
     rebalancing: bool = False

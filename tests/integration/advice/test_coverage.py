@@ -18,6 +18,7 @@ WITHOUT_COMMAND = {
     "out-of-inodes", "rebalancing", "silent-bookies", "slow-bookies", "streams-unchecked", "too-few-bookies",
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing",
+    "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "few-machines", "too-few-machines",
     "consumer-past-end",  # names Kafka's tool; tests/broker/test_operations.py resets such a group
 }  # fmt: skip

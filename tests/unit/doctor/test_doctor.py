@@ -31,6 +31,7 @@ from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.backup_status import BackupStatus, BackupSummary
 from bookkeeper.metadata.bookie_records import DiskReport
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.metadata.members import Members
 from bookkeeper.metadata.rebalance_status import RebalanceStatus
 from bookkeeper.metadata.restores import Hold, HoldStatus
 from bookkeeper.quorum.distribution import Distribution, quorum_coverage
@@ -183,6 +184,8 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "no-headroom": (holding({A: 51, B: 51, C: 51, D: 51}, 2), Severity.WARNING),
     "backup-overdue": (replace(SOUND, backups=BackupSummary(BACKUPS, 7200, overdue=True)), Severity.WARNING),
     "backup-failing": (replace(SOUND, backups=BackupSummary(BACKUPS, 5, failing=(BACKUPS,))), Severity.WARNING),
+    "etcd-member-down": (replace(SOUND, members=Members(3, {"a:2379": "no response"})), Severity.WARNING),
+    "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),
     "marked": (replace(SOUND, marked=kind(4), oldest_mark_ms=99 * DAY_MS), Severity.WARNING),

@@ -30,6 +30,7 @@ from bookkeeper.metadata.api import SessionEvent
 from bookkeeper.metadata.etcd.commit import cover
 from bookkeeper.metadata.etcd.keys import single
 from bookkeeper.metadata.etcd.messages import TXN
+from bookkeeper.metadata.members import Members
 from bookkeeper.metadata.records import underreplication
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.metadata.tree import Check, Create, Delete
@@ -381,6 +382,7 @@ async def test_passwords(tmp_path):
             await server.ctl("--user=root:root", *command.split())
         assert await driver.is_available()  # a stale token is no outage
         await driver.tree.create("/after-rotation", b"x")
+        assert await driver.check_members() == Members(voters=1)
         for uri, settings, message in (
             (server.uri, {}, "user name is empty"),
             (server.uri, {"etcdUser": "bk", "etcdPassword": "wrong"}, "authentication failed"),
@@ -402,6 +404,7 @@ async def test_tls_and_client_certificates(tmp_path):
         assert await anext(watch) is None
         await driver.tree.create("/a", bytes(1_000_000))
         assert (await anext(watch)).data == bytes(1_000_000)
+        assert await driver.check_members() == Members(voters=1)
         for settings, message in (
             ({}, "requires TLS"),
             ({"etcdCaFile": pki.ca}, "etcdCertFile"),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, disks, ledgers, machines, repair
+from . import backups, bookies, disks, ledgers, machines, members, repair
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
@@ -44,6 +44,8 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     disks.out_of_inodes,
     bookies.read_only,
     disks.nearly_full,
+    members.etcd_member_down,
+    members.etcd_two_members,
     backups.backup_overdue,
     backups.backup_failing,
     repair.repair_needs_space,

@@ -197,7 +197,9 @@ class Connection:
 
     def _describe(self, error: BaseException) -> str:
         if isinstance(error, GRPCError):
-            return error.message or error.status.name
+            if "no leader" in (text := error.message or error.status.name):
+                return f"{text}; check that more than half of etcd's members run and reach each other"
+            return text
         text = str(error) or type(error).__name__
         if isinstance(error, ConnectionRefusedError | TimeoutError):
             return f"{text}; check that etcd is running and reachable from here"

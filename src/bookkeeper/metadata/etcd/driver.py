@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from ...runtime import Runtime
 from ..formats.layout import ETCD
+from ..members import Members
 from ..records.driver import RecordDriver
 from ..uri import ServiceUri
 from .commit import tree_limits
 from .connection import Connection
 from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
+from .members import MemberProbe
 from .store import EtcdStore
 
 RETRY_TIMEOUTS = 3
@@ -34,7 +37,8 @@ class EtcdDriver(RecordDriver):
         store_mark_time: bool = True,
     ) -> None:
         timeout = session_timeout_ms / 1000
-        connection = Connection(uri.hosts, runtime, conf, max(2.0, timeout / 2))
+        connect = partial(Connection, runtime=runtime, conf=conf, timeout=max(2.0, timeout / 2))
+        connection = connect(uri.hosts)
         store = EtcdStore(connection, Keys(uri.path), runtime, timeout)
         super().__init__(
             store,
@@ -49,7 +53,17 @@ class EtcdDriver(RecordDriver):
         connection.on_disconnect = self._link.session.disconnected
         self.ids = EtcdIds(self._link, store, self._counter_went_back)
         self.restores = EtcdRestores(self._link, self.layout.own, self.ids)
+        self._members = MemberProbe(uri.hosts, connect, store.layout.instance_id)
 
     async def open(self, *, create: bool = False) -> None:
         await super().open(create=create)  # a wrong address is reported after one timeout
         self._link.retry_seconds = RETRY_TIMEOUTS * self._link.session.timeout
+
+    async def close(self) -> None:
+        try:
+            await self._members.close()
+        finally:
+            await super().close()
+
+    async def check_members(self) -> Members:
+        return await self._members.check()

@@ -35,6 +35,9 @@ _MESSAGES = {
     "Id": "id=1:int64",
     "GrantRequest": "ttl=1:int64",
     "LeaseResponse": "id=2:int64 ttl=3:int64",
+    "Empty": "",
+    "Member": "name=2:string peer_urls=3:string[] is_learner=5:bool",
+    "MemberListResponse": "members=2:Member[]",
     "AuthenticateRequest": "name=1:string password=2:string",
     "AuthenticateResponse": "token=2:string",
 }
@@ -66,6 +69,7 @@ WATCH = _method("Watch/Watch", "WatchRequest", "WatchResponse")
 GRANT = _method("Lease/LeaseGrant", "GrantRequest", "LeaseResponse")
 KEEP_ALIVE = _method("Lease/LeaseKeepAlive", "Id", "LeaseResponse")
 REVOKE = _method("Lease/LeaseRevoke", "Id", "LeaseResponse")
+MEMBER_LIST = _method("Cluster/MemberList", "Empty", "MemberListResponse")
 AUTHENTICATE = _method("Auth/Authenticate", "AuthenticateRequest", "AuthenticateResponse")
 
 

@@ -300,8 +300,8 @@ def decide_start(
         raise InvalidCookieError(
             f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/failures.md: give "
             "up a ledger or index disk with `bookkeeper disks remove`, and after the loss of a journal start once "
-            "with dataIntegrityChecking=true and dataIntegrityStampMissingCookies=true. If only the cookie is lost, "
-            "run `bookkeeper disks repair-cookie`"
+            "with dataIntegrityChecking=true and dataIntegrityStampMissingCookies=true. A node needs --refill "
+            "instead. If only the cookie is lost, run `bookkeeper disks repair-cookie`"
         )
     known = [name for cookie in _all_cookies(stored, directories) for name in _data_dirs(cookie)]
     lost = [directory.path for directory in missing if directory.path in known]

@@ -1,0 +1,33 @@
+"""Checks of etcd's members. Operators wait for `doctor` before they restart the next machine, which may run one."""
+
+from __future__ import annotations
+
+from ..findings import Finding, Severity
+from ..snapshot import Snapshot
+
+MOVE = "'Move a member' in docs/etcd.md"
+
+
+def etcd_member_down(snapshot: Snapshot) -> Finding | None:
+    members = snapshot.members
+    problems = [*members.failures.values(), *(f"the member at {url} has never started" for url in members.unstarted)]
+    if not problems:
+        return None
+    return Finding(
+        "etcd-member-down",
+        Severity.WARNING,
+        f"not all etcd members serve requests: {'. '.join(problems)}",
+        "start etcd there before you stop another machine. If the member has moved, change its address in the URI. "
+        f"If its machine is gone, follow {MOVE}",
+    )
+
+
+def etcd_two_members(snapshot: Snapshot) -> Finding | None:
+    if snapshot.members.voters != 2:
+        return None
+    return Finding(
+        "etcd-two-members",
+        Severity.WARNING,
+        "etcd has two members, so the failure of either one stops the metadata store",
+        f"add a third member with `etcdctl member add`, as in {MOVE}",
+    )

@@ -1,0 +1,50 @@
+"""Checks the members of an etcd cluster.
+
+Only the URI's addresses are contacted: those that members advertise need not be reachable or trusted from here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from ...errors import MetadataError
+from ..members import Members
+from .connection import Connection
+from .messages import MEMBER_LIST, RANGE
+
+
+class MemberProbe:
+    """Keeps a connection to each address once it is used, so that repeated checks do not log in again."""
+
+    def __init__(self, hosts: Sequence[str], connect: Callable[[Sequence[str]], Connection], key: bytes) -> None:
+        self._hosts = hosts
+        self._connect = connect
+        self._key = key
+        self._connections: dict[str, Connection] = {}
+
+    async def check(self) -> Members:
+        self._connections = self._connections or {host: self._connect([host]) for host in self._hosts}
+        errors = await asyncio.gather(*map(self._read_error, self._connections.values()))
+        failures = {host: error for host, error in zip(self._connections, errors, strict=True) if error}
+        for connection in (each for host, each in self._connections.items() if host not in failures):
+            try:
+                listed = await connection.call(MEMBER_LIST, {})
+            except MetadataError:  # etcd 3.5.28 lists members only for its root user
+                continue
+            voters = [member for member in listed.members if not member.is_learner]
+            unstarted = sorted(",".join(member.peer_urls) for member in voters if not member.name)
+            return Members(len(voters), failures, tuple(unstarted))
+        return Members(None, failures)
+
+    async def _read_error(self, connection: Connection) -> str:
+        """Return why a read fails, if it does. It is linearizable, so it fails at a member that is cut off or lags."""
+        try:
+            await connection.call(RANGE, {"key": self._key})
+        except MetadataError as error:
+            return str(error)
+        return ""
+
+    async def close(self) -> None:
+        for connection in self._connections.values():
+            await connection.close()

@@ -1,0 +1,26 @@
+"""The state of the servers of a replicated metadata store. Only the etcd driver reports it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Protocol, runtime_checkable
+
+
+@dataclass(frozen=True, slots=True)
+class Members:
+    """The result of one check of the store's members."""
+
+    voters: int | None = None
+    """The number of voting members, or None if it is unknown."""
+    failures: dict[str, str] = field(default_factory=dict)
+    """The error of each address in the URI that does not serve reads."""
+    unstarted: tuple[str, ...] = ()
+    """The peer URLs of the voting members that were added, but have never started."""
+
+
+@runtime_checkable
+class HasMembers(Protocol):
+    """A metadata driver that can check its store's members."""
+
+    async def check_members(self) -> Members:
+        """Query every address in the URI. A failure is part of the result, and is not raised."""

@@ -1,0 +1,117 @@
+"""`doctor` reports a three-member etcd until it can survive a failure again, also while a member is moved."""
+
+import asyncio
+import json
+import os
+import re
+import signal
+import subprocess
+
+import pytest
+
+import bookkeeper
+from bookkeeper.doctor.checks import run_checks
+from bookkeeper.doctor.inspection import inspect_status
+from bookkeeper.metadata import open_driver
+from bookkeeper.runtime.real import RealRuntime
+from tests.deploy.manual import block
+from tests.support.etcd import Etcd
+from tests.support.waiting import until
+
+DOWN, TWO = "etcd-member-down", "etcd-two-members"
+
+
+def uri_of(members):
+    return f"etcd://{';'.join(member.address for member in members)}/ledgers"
+
+
+def named(directory, name):
+    return Etcd(directory / name, f"--name={name}")
+
+
+@pytest.fixture
+async def members(tmp_path):
+    members = [named(tmp_path, f"host{number}") for number in (1, 2, 3)]
+    peers = ",".join(f"{each.directory.name}={each.peer_url}" for each in members)
+    for member in members:
+        member.flags.append(f"--initial-cluster={peers}")
+    try:
+        await asyncio.gather(*(member.start() for member in members))
+        driver = open_driver(uri_of(members), RealRuntime())
+        await driver.open()
+        await driver.admin.init_new_cluster()
+        await driver.close()
+        yield members
+    finally:
+        await asyncio.gather(*(member.kill() for member in members))
+
+
+async def reported(client, *names, naming=""):
+    """Wait for exactly these findings about etcd. An election can add others for a moment."""
+
+    async def matches():
+        found = [each for each in run_checks(await inspect_status(client)) if each.name.startswith("etcd-")]
+        return [each.name for each in found] == [*names] and all(naming in each.what for each in found)
+
+    await until(matches, f"the findings {names} {naming}", pause=0.2)
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+async def test_a_failed_member_is_reported_until_it_returns(members, how):
+    async with bookkeeper.connect(uri_of(members)) as client:
+        await reported(client)
+        members[2].process.send_signal(how)
+        await reported(client, DOWN, naming=members[2].address)
+        await members[2].kill()
+        await members[2].start()
+        await reported(client)
+
+
+async def test_the_error_without_a_quorum_names_the_remedy(members):
+    driver = open_driver(uri_of(members[:1]), RealRuntime())
+    await driver.open()
+    try:
+        await asyncio.gather(*(member.kill() for member in members[1:]))
+
+        async def names_remedy():
+            checked = await driver.check_members()
+            return "more than half of etcd's members" in checked.failures.get(members[0].address, "")
+
+        await until(names_remedy, "the remaining member has no leader", pause=0.2)
+    finally:
+        await driver.close()
+
+
+async def run_until_it_succeeds(command, member):
+    environ = os.environ | {"ETCDCTL_ENDPOINTS": member.address}
+
+    async def output():
+        done = await asyncio.to_thread(subprocess.run, command, shell=True, env=environ, capture_output=True, text=True)
+        return not done.returncode and done.stdout
+
+    return await until(output, command, pause=0.5)
+
+
+async def test_the_manuals_steps_move_the_leader(members, tmp_path):
+    old, *staying = members
+    members.append(new := named(tmp_path, "host4"))
+    status = json.loads(await old.ctl("endpoint", "status", "-w", "json"))[0]["Status"]
+    await old.ctl(
+        f"--endpoints={','.join(each.address for each in staying)}", "move-leader", f"{status['header']['member_id']:x}"
+    )
+    remove, add = block("etcd.md", "etcdctl member add", {"http://host4:2380": new.peer_url}).splitlines()
+    async with bookkeeper.connect(uri_of(staying)) as client:
+        await old.stop()
+        await run_until_it_succeeds(remove, staying[0])
+        await reported(client, TWO)
+        peers = re.search(r'ETCD_INITIAL_CLUSTER="(.*)"', await run_until_it_succeeds(add, staying[0]))[1]
+        await reported(client, DOWN, naming=new.peer_url)
+        new.flags += [f"--initial-cluster={peers}", "--initial-cluster-state=existing"]
+        await new.start()
+        await reported(client)
+    async with bookkeeper.connect(uri_of([old, *staying])) as client:
+        await reported(client, DOWN, naming=old.address)
+    async with bookkeeper.connect(uri_of([new, *staying])) as client:
+        await reported(client)
+        await staying[0].kill()
+        await reported(client, DOWN, naming=staying[0].address)  # the new member completes the quorum
