@@ -1,4 +1,4 @@
-"""`doctor` reports a three-member etcd until it can survive a failure again, also while a member is moved."""
+"""An etcd's members fail and move. `doctor` warns until it can survive a failure again, and namespaces follow it."""
 
 import asyncio
 import json
@@ -12,11 +12,11 @@ import pytest
 import bookkeeper
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
-from bookkeeper.metadata import open_driver
-from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.runtime.ports import free_port
 from tests.deploy.manual import block
-from tests.support.etcd import Etcd
+from tests.support.etcd import QUICK_ELECTION, Etcd
 from tests.support.waiting import until
+from tests.unit.metadata.test_etcd import opened
 
 DOWN, TWO = "etcd-member-down", "etcd-two-members"
 
@@ -29,6 +29,11 @@ def named(directory, name):
     return Etcd(directory / name, f"--name={name}")
 
 
+async def initialise(uri):
+    async with opened(uri) as driver:
+        await driver.admin.init_new_cluster()
+
+
 @pytest.fixture
 async def members(tmp_path):
     members = [named(tmp_path, f"host{number}") for number in (1, 2, 3)]
@@ -37,10 +42,7 @@ async def members(tmp_path):
         member.flags.append(f"--initial-cluster={peers}")
     try:
         await asyncio.gather(*(member.start() for member in members))
-        driver = open_driver(uri_of(members), RealRuntime())
-        await driver.open()
-        await driver.admin.init_new_cluster()
-        await driver.close()
+        await initialise(uri_of(members))
         yield members
     finally:
         await asyncio.gather(*(member.kill() for member in members))
@@ -68,9 +70,7 @@ async def test_a_failed_member_is_reported_until_it_returns(members, how):
 
 
 async def test_the_error_without_a_quorum_names_the_remedy(members):
-    driver = open_driver(uri_of(members[:1]), RealRuntime())
-    await driver.open()
-    try:
+    async with opened(uri_of(members[:1])) as driver:
         await asyncio.gather(*(member.kill() for member in members[1:]))
 
         async def names_remedy():
@@ -78,8 +78,6 @@ async def test_the_error_without_a_quorum_names_the_remedy(members):
             return "more than half of etcd's members" in checked.failures.get(members[0].address, "")
 
         await until(names_remedy, "the remaining member has no leader", pause=0.2)
-    finally:
-        await driver.close()
 
 
 async def run_until_it_succeeds(command, member):
@@ -115,3 +113,29 @@ async def test_the_manuals_steps_move_the_leader(members, tmp_path):
         await reported(client)
         await staying[0].kill()
         await reported(client, DOWN, naming=staying[0].address)  # the new member completes the quorum
+
+
+async def test_a_namespace_opens_after_every_member_has_moved(tmp_path):
+    async with Etcd(tmp_path, *QUICK_ELECTION) as server:
+        await initialise(server.uri)
+        async with bookkeeper.open_namespace(f"distributedlog-{server.uri}?namespace=/logs", create=True) as namespace:
+            await namespace.create("events")
+        await server.stop()
+        former = server.port
+        while server.port == former:
+            server.port = free_port(2)
+        await server.start()
+        async with bookkeeper.open_namespace(f"distributedlog-{server.uri}?namespace=/logs") as namespace:
+            assert namespace.client.service_uri == server.uri
+            assert await namespace.exists("events")
+
+
+async def test_an_address_keeps_the_bound_uri_unless_it_has_a_new_member_of_that_cluster(members, tmp_path):
+    async with Etcd(tmp_path / "other", *QUICK_ELECTION) as other:
+        await initialise(other.uri)
+        for store in (uri_of(members[:1]), other.uri):
+            address = f"distributedlog-{store}?namespace=/logs"
+            async with bookkeeper.open_namespace(address, create=True, ledgers=uri_of(members)):
+                pass
+            async with bookkeeper.open_namespace(address) as namespace:
+                assert namespace.client.service_uri == uri_of(members)

@@ -15,7 +15,7 @@ from ..metadata import open_driver
 from ..metadata.tree import RecordTree, check_path
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
-from .cluster import check_cluster
+from .cluster import check_cluster, current_uri
 from .formats.binding import Binding, decode_binding, encode_binding
 from .ledgers import Replication
 from .names.address import parse_namespace
@@ -87,7 +87,8 @@ async def _open(
             default = client.service_uri if client is not None else default
         bound_at, binding = await _binding(tree, path, create=create, ledgers=ledgers or default)
         if client is None:
-            client = await opened.enter_async_context(connect(binding.service_uri, config=config, runtime=runtime))
+            uri = await current_uri(store, address.store, bound_at, binding)
+            client = await opened.enter_async_context(connect(uri, config=config, runtime=runtime))
         await check_cluster(client, tree, bound_at, binding, record=create)
         return Namespace(client, tree, path, replication, client_id, opened.pop_all(), federated=binding.federated)
 
