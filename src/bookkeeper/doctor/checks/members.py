@@ -10,15 +10,16 @@ MOVE = "'Move a member' in docs/etcd.md"
 
 def etcd_member_down(snapshot: Snapshot) -> Finding | None:
     members = snapshot.members
-    problems = [*members.failures.values(), *(f"the member at {url} has never started" for url in members.unstarted)]
+    problems = [*members.failures.values(), *(f"{url} was added, but has never started" for url in members.unstarted)]
     if not problems:
         return None
     return Finding(
         "etcd-member-down",
         Severity.WARNING,
-        f"not all etcd members serve requests: {'. '.join(problems)}",
-        "start etcd there before you stop another machine. If the member has moved, change its address in the URI. "
-        f"If its machine is gone, follow {MOVE}",
+        f"not all etcd members serve requests: {', and '.join(problems)}",
+        "stop no other machine until this is resolved. If the member has moved, change its address in the URI; "
+        "otherwise start it. A new member needs an empty data directory and `--initial-cluster-state existing`. If its "
+        f"data is lost, follow 'Replace a node's disk' in docs/cluster.md. If its machine is gone, follow {MOVE}",
     )
 
 
