@@ -41,16 +41,16 @@ async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding
             await tree.create(f"{path}/{CLUSTER}", actual.encode())
 
 
-async def current_uri(store: ClientStore, store_uri: str, path: str, binding: Binding) -> str:
-    """Return the URI of the cluster of the namespace at `path` in `store`.
+async def current_uri(metadata: ClientStore, store_uri: str, path: str, binding: Binding) -> str:
+    """Return the URI of the cluster of the namespace at `path` in `metadata`.
 
     A binding names etcd's members as they were when it was written. It yields to a `store_uri` that names another
     member, if that store holds the cluster. On ZooKeeper the binding always decides, as it does in Java.
     """
     given, bound = parse_service_uri(store_uri), parse_service_uri(binding.service_uri)
     if given.scheme == bound.scheme == "etcd" and not set(given.hosts) <= set(bound.hosts):
-        recorded = await store.tree.get(f"{path}/{CLUSTER}", fresh=True)
-        if recorded is not None and recorded.data.decode(errors="replace") == await store.instance_id():
+        recorded = await metadata.tree.get(f"{path}/{CLUSTER}", fresh=True)
+        if recorded is not None and recorded.data.decode(errors="replace") == await metadata.instance_id():
             return store_uri
     return binding.service_uri
 
