@@ -10,6 +10,7 @@ import subprocess
 import pytest
 
 import bookkeeper
+from bookkeeper.console.monitor import POLL_TIMEOUT_SECONDS
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.runtime.ports import free_port
@@ -67,6 +68,31 @@ async def test_a_failed_member_is_reported_until_it_returns(members, how):
         await members[2].kill()
         await members[2].start()
         await reported(client)
+
+
+async def test_a_hung_member_is_reported_within_the_consoles_poll_at_any_session_timeout(members):
+    async with opened(uri_of(members), zkTimeout=600_000) as driver:
+        members[2].process.send_signal(signal.SIGSTOP)
+        try:
+            checked = await asyncio.wait_for(driver.check_members(), POLL_TIMEOUT_SECONDS)
+        finally:
+            members[2].process.send_signal(signal.SIGCONT)
+        assert members[2].address in checked.failures
+
+
+async def test_another_etcd_at_a_members_address_is_reported(members, tmp_path):
+    async with opened(uri_of(members)) as driver:
+        await members[0].kill()
+        await until(driver.is_available, "the driver uses another member", pause=0.2)
+        members.append(other := Etcd(tmp_path / "other", *QUICK_ELECTION))
+        other.port = members[0].port
+        await other.start()
+
+        async def is_reported():
+            checked = await driver.check_members()
+            return checked.voters == 3 and "another cluster" in checked.failures.get(other.address, "")
+
+        await until(is_reported, "the other etcd is reported", pause=0.2)
 
 
 async def test_the_error_without_a_quorum_names_the_remedy(members):

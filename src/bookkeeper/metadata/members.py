@@ -13,7 +13,7 @@ class Members:
     voters: int | None = None
     """The number of voting members, or None if it is unknown."""
     failures: dict[str, str] = field(default_factory=dict)
-    """The error of each address in the URI that does not serve reads."""
+    """The error of each address in the URI that does not serve this cluster's metadata."""
     unstarted: tuple[str, ...] = ()
     """The peer URLs of the voting members that were added, but have never started."""
 

@@ -15,7 +15,7 @@ from .commit import tree_limits
 from .connection import Connection
 from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
-from .members import MemberProbe
+from .members import PROBE_SECONDS, MemberProbe
 from .store import EtcdStore
 
 RETRY_TIMEOUTS = 3
@@ -37,8 +37,8 @@ class EtcdDriver(RecordDriver):
         store_mark_time: bool = True,
     ) -> None:
         timeout = session_timeout_ms / 1000
-        connect = partial(Connection, runtime=runtime, conf=conf, timeout=max(2.0, timeout / 2))
-        connection = connect(uri.hosts)
+        connect = partial(Connection, runtime=runtime, conf=conf)
+        connection = connect(uri.hosts, timeout=max(2.0, timeout / 2))
         store = EtcdStore(connection, Keys(uri.path), runtime, timeout)
         super().__init__(
             store,
@@ -53,7 +53,7 @@ class EtcdDriver(RecordDriver):
         connection.on_disconnect = self._link.session.disconnected
         self.ids = EtcdIds(self._link, store, self._counter_went_back)
         self.restores = EtcdRestores(self._link, self.layout.own, self.ids)
-        self._members = MemberProbe(uri.hosts, connect, store.layout.instance_id)
+        self._members = MemberProbe(uri.hosts, partial(connect, timeout=PROBE_SECONDS), store.layout.instance_id)
 
     async def open(self, *, create: bool = False) -> None:
         await super().open(create=create)  # a wrong address is reported after one timeout
@@ -66,4 +66,4 @@ class EtcdDriver(RecordDriver):
             await super().close()
 
     async def check_members(self) -> Members:
-        return await self._members.check()
+        return await self._members.check(self._link.pin.instance_id)

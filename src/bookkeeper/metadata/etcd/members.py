@@ -13,6 +13,9 @@ from ..members import Members
 from .connection import Connection
 from .messages import MEMBER_LIST, RANGE
 
+PROBE_SECONDS = 5.0
+"""Independent of `zkTimeout`, so that a member that hangs cannot make the console's poll time out."""
+
 
 class MemberProbe:
     """Keeps a connection to each address once it is used, so that repeated checks do not log in again."""
@@ -23,9 +26,10 @@ class MemberProbe:
         self._key = key
         self._connections: dict[str, Connection] = {}
 
-    async def check(self) -> Members:
+    async def check(self, instance_id: str | None) -> Members:
+        """Read the instance id at each address, and list the members at one that has `instance_id`."""
         self._connections = self._connections or {host: self._connect([host]) for host in self._hosts}
-        errors = await asyncio.gather(*map(self._read_error, self._connections.values()))
+        errors = await asyncio.gather(*(self._read_error(host, instance_id) for host in self._connections))
         failures = {host: error for host, error in zip(self._connections, errors, strict=True) if error}
         for connection in (each for host, each in self._connections.items() if host not in failures):
             try:
@@ -37,12 +41,14 @@ class MemberProbe:
             return Members(len(voters), failures, tuple(unstarted))
         return Members(None, failures)
 
-    async def _read_error(self, connection: Connection) -> str:
+    async def _read_error(self, host: str, instance_id: str | None) -> str:
         """Return why a read fails, if it does. It is linearizable, so it fails at a member that is cut off or lags."""
         try:
-            await connection.call(RANGE, {"key": self._key})
+            response = await self._connections[host].call(RANGE, {"key": self._key})
         except MetadataError as error:
             return str(error)
+        if instance_id is not None and [each.value for each in response.kvs] != [instance_id.encode()]:
+            return f"etcd at {host} is empty or holds another cluster"
         return ""
 
     async def close(self) -> None:
