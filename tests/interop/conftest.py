@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -160,8 +161,8 @@ async def connect(session: JavaSession, tmp_path: Path) -> AsyncIterator[Callabl
 
     `alone`: a Java client gets a JVM of its own, and so need not wait for what others do.
     """
-    made: list[Client] = []
     sessions: list[JavaSession] = []
+    closing = contextlib.AsyncExitStack()  # closes the other clients even if one close fails
 
     async def make(cluster: Cluster, name: str, *, alone: bool = False, **settings: object) -> Client:
         kind, _, protocol = name.partition("-")
@@ -170,17 +171,15 @@ async def connect(session: JavaSession, tmp_path: Path) -> AsyncIterator[Callabl
         if kind == JAVA:
             if alone:
                 sessions.append(JavaSession(tmp_path / f"session{len(sessions)}.txt"))
+                closing.callback(sessions[-1].close)
             client = await JavaClient.connect(sessions[-1] if alone else session, cluster.uri, protocol, **conf)
         else:
             client = await OurClient.connect(cluster.uri, protocol, **conf)
-        made.append(client)
+        closing.push_async_callback(client.close)
         return client
 
-    yield make
-    for client in made:
-        await client.close()
-    for each in sessions:
-        each.close()
+    async with closing:
+        yield make
 
 
 @pytest.fixture

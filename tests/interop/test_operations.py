@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.support.clients import Client, expected
+from tests.interop.support.clients import Client, JavaClient, expected
 from tests.interop.support.cluster import Cluster
 from tests.interop.support.peer import Refused
 from tests.interop.support.report import verifies
@@ -285,3 +285,18 @@ async def test_ensemble_change(client: Client, cluster: Cluster) -> None:
     reader = await client.open(writer.ledger)
     assert await reader.read() == expected([100] * stopped.acked)
     await asyncio.to_thread(victim.start)
+
+
+@pytest.mark.parametrize(CLUSTER, ["ours"], indirect=True)
+@verifies(AREA, "Java's client is closed with adds in flight")
+async def test_closing_java_with_adds_in_flight(cluster: Cluster, connect: Callable[..., Any]) -> None:
+    """About one such close in twenty meets the race that java/src/Clients.java describes."""
+    session = (await connect(cluster, "java-v3", alone=True)).session
+    for _ in range(80):
+        client = await JavaClient.connect(session, cluster.uri, "v3")
+        writer = await client.create(qa=1)
+        await writer.start_load(window=2000, limit=4000)
+        await writer.load_reaches(300)
+        await client.close()
+    reader = await (await connect(cluster, "ours-auto")).open(writer.ledger)
+    assert await reader.read(0, 299) == expected([100] * 300)

@@ -129,7 +129,7 @@ public final class Session extends Commands {
     }
 
     private String disconnect() throws Exception {
-        clients.remove(text("client", "main")).close();
+        Clients.close(clients.remove(text("client", "main")));
         return "";
     }
 
