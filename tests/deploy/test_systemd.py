@@ -3,11 +3,12 @@
 etcd, two more bookies and the Kafka clients run outside it, so they keep running while it is down.
 """
 
+import subprocess
 import time
 
 import pytest
 
-from .cache import wheels
+from .cache import ROOT, wheels
 from .manual import block
 from .producer import Load
 from .systemd import machine
@@ -19,19 +20,21 @@ STORE = "10.0.0.9:2379"
 URI = f"etcd://{STORE}/ledgers"
 BOOKKEEPER = "/opt/bookkeeper/bin/bookkeeper"
 DISKS = ("journal", "ledgers")
+SERVICES = ("bookkeeper", "bookkeeper-maintenance", "bookkeeper-broker")
+RELEASED, UPGRADED = "1bcee8a2", "/opt/bookkeeper-0.4.0/bin/bookkeeper"
 
 
 class Site:
     """A machine on which the section "Install" has been followed, and the servers around it."""
 
-    def __init__(self, host):
+    def __init__(self, host, clone="/source"):
         self.host, self.outside = host, host.outside
         for address in (ADDRESS, *PEERS, STORE.partition(":")[0]):
             self.outside.run(f"ip address add {address}/32 dev lo")
         self.start_store()
         # Compiling takes minutes, and the image's test covers it.
         host.environ |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheels()), "BOOKKEEPER_COMPILED": "0"}
-        host.run(block("deployment.md", "useradd"), seconds=1200)
+        host.run(f"cd {clone}\n" + block("deployment.md", "useradd"), seconds=1200)
         host.write("/etc/fstab", "".join(f"/disks/{disk} /var/lib/bookkeeper/{disk} none bind\n" for disk in DISKS))
         host.run("mkdir -p /{disks,var/lib/bookkeeper}/{journal,ledgers}; systemctl daemon-reload; mount --all")
         host.run(block("deployment.md", "/var/lib/bookkeeper{"))
@@ -51,11 +54,15 @@ class Site:
         self.outside.wait(f"curl --fail {STORE}/health")
 
     def start_peers(self):
-        for number, address in enumerate(PEERS, 1):
-            settings = f"BK_advertisedAddress={address} BK_machineId={address} BK_ledgerStorageClass=DbLedgerStorage"
-            options = f"-u {URI} -p {4000 + number} -j /srv/{address}/journal -l /srv/{address}/ledgers"
-            self.outside.start(f"peer-{number}", f"env {settings} {BOOKKEEPER} bookie {options}")
+        peers = {address: self.start_peer(address) for address in PEERS}
         self.outside.wait(f"{BOOKKEEPER} bookies list --uri {URI} --wait 3")
+        return peers
+
+    def start_peer(self, address, program=BOOKKEEPER):
+        number = PEERS.index(address) + 1
+        settings = f"BK_advertisedAddress={address} BK_machineId={address} BK_ledgerStorageClass=DbLedgerStorage"
+        options = f"-u {URI} -p {4000 + number} -j /srv/{address}/journal -l /srv/{address}/ledgers"
+        return self.outside.start(f"peer-{number}", f"env {settings} {program} bookie {options}")
 
     def show(self, unit, name):
         return self.host.run(f"systemctl show --value --property {name} {unit}").strip()
@@ -145,7 +152,7 @@ def test_a_node_starts_and_recovers_from_crashes_and_reboots(site):
 
 
 def test_separate_services_start_and_recover_from_crashes_and_reboots(site):
-    host, units = site.host, ["bookkeeper", "bookkeeper-maintenance", "bookkeeper-broker"]
+    host, units = site.host, SERVICES
     bookie, maintenance, broker = (site.step(f"enable --now {unit}\n") for unit in units)
     code, output = host.attempt(site.step("config check", "machine"))
     assert (code, "is a loopback address" in output) == (1, True), output
@@ -168,3 +175,58 @@ def test_separate_services_start_and_recover_from_crashes_and_reboots(site):
     site.check_busy_port_is_retried("bookkeeper-broker", 9092)
     site.check_reboots(units, load)
     site.check_data(load)
+
+
+def start_released_services(host):
+    """Install 0.3.0 with its own units and settings, and start them."""
+    archive = subprocess.check_output(["git", "archive", "--prefix=released/", RELEASED], cwd=ROOT)
+    (host.root / "released.tar").write_bytes(archive)
+    host.run("tar --extract --no-same-owner --directory / --file /released.tar; cp constraints.txt /released")
+    site = Site(host, "/released")
+    host.run(f"""
+        cd /released/deploy
+        install -m 640 -g bookkeeper bk_server.conf broker.properties /etc/bookkeeper/
+        install -m 644 *.service /etc/systemd/system/
+        cd /etc/bookkeeper
+        sed -i -e "s|^metadataServiceUri=.*|metadataServiceUri={URI}|" bk_server.conf
+        sed -i -e "s|^#advertisedAddress=.*|advertisedAddress={ADDRESS}|" bk_server.conf
+        sed -i "s|^listeners=.*|listeners=PLAINTEXT://{ADDRESS}:9092|" broker.properties
+        BOOKIE_CONF=bk_server.conf {BOOKKEEPER} shell initnewcluster
+        systemctl enable --now {" ".join(SERVICES)}
+    """)
+    return site
+
+
+def test_the_services_of_0_3_0_are_upgraded_under_load():
+    wheels()
+    with machine() as host:
+        site = start_released_services(host)
+        peers = site.start_peers()
+        host.wait("curl --fail 127.0.0.1:9404/ready")
+        load = Load(site.outside, f"{ADDRESS}:9092")
+
+        host.run(block("upgrading.md", "python3 -m venv"), seconds=1200)
+        host.environ |= {"BOOKIE_CONF": "/etc/bookkeeper/bk_server.conf"}
+        host.run(block("upgrading.md", "bookkeeper*.service"))
+        host.run(f"{UPGRADED} metadata backup /root/before")
+        host.run("systemctl restart bookkeeper-broker")
+        host.wait("curl --fail 127.0.0.1:9404/ready")
+        host.run("systemctl restart bookkeeper-maintenance")
+        load.await_progress()
+        host.run(f"{UPGRADED} repair pause; systemctl restart bookkeeper; {UPGRADED} bookies list --wait 3")
+        for address, pid in peers.items():
+            load.await_progress()
+            site.outside.stop(pid)
+            site.start_peer(address, UPGRADED)
+            host.run(f"{UPGRADED} bookies list --wait 3")
+        host.run(f"{UPGRADED} repair resume")
+        load.await_progress()
+
+        host.run(block("upgrading.md", "install -m 644"))
+        for unit in SERVICES:
+            assert (site.show(unit, "Type"), site.show(unit, "NRestarts")) == ("notify", "0")
+            assert UPGRADED in host.run(f"cat /proc/{site.show(unit, 'MainPID')}/cmdline")
+        host.run("rm -r /opt/bookkeeper")
+        site.check_reboots(SERVICES, load)
+        load.verify()
+        host.wait(f"{UPGRADED} doctor")
