@@ -224,6 +224,12 @@ def test_advice_names_existing_commands_in_their_plain_spelling(name: str) -> No
         assert not words.startswith("shell") or words in ("shell cookie_delete", "shell ledgermetadata")
 
 
+@pytest.mark.parametrize("name", ["disk-full", "nearly-full"])
+def test_the_advice_on_space_names_retention_and_subscribers(name: str) -> None:
+    (finding,) = (each for each in run_checks(CASES[name][0]) if each.name == name)
+    assert "retention and subscribers" in finding.advice
+
+
 @pytest.mark.parametrize("name", ["slow-bookies", "nearly-full"])
 def test_a_higher_threshold_silences_the_warning(name: str) -> None:
     assert run_checks(replace(CASES[name][0], thresholds=Thresholds(disk_full=1, slow_seconds=600))) == []

@@ -16,6 +16,7 @@ from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
 
 RESTORE_DISK = "bookkeeper disks restore DIRECTORY"
+RETENTION = "For streams and topics, check their retention and subscribers: see 'Full disks' in docs/failures.md"
 
 
 def refilling(snapshot: Snapshot) -> Finding | None:
@@ -182,7 +183,7 @@ def disk_full(snapshot: Snapshot) -> Finding | None:
         "disk-full",
         Severity.WARNING,
         "; ".join(_disk_contents(bookie, disk) for bookie, disk in found),
-        "; ".join([*remedies, "the bookie frees the space and becomes writable by itself"]),
+        "; ".join([*remedies, f"the bookie frees the space and becomes writable by itself. {RETENTION}"]),
     )
 
 
@@ -237,5 +238,5 @@ def nearly_full(snapshot: Snapshot) -> Finding | None:
         "nearly-full",
         Severity.WARNING,
         f"disks nearly full: {used}",
-        "add bookies or disks, or delete ledgers; at `diskUsageThreshold` they become read-only",
+        f"add bookies or disks, or delete ledgers; at `diskUsageThreshold` they become read-only. {RETENTION}",
     )
