@@ -18,6 +18,7 @@ NAMES = "host1", "host2", "host3"
 URI = f"etcd://{';'.join(f'{name}:2379' for name in NAMES)}/ledgers"
 ETCD_DIRECTORY, NODE_DIRECTORY = "/var/lib/etcd", "/var/lib/bookkeeper"
 HEALING_SECONDS = 600
+BROKER_STATE = re.compile(r"(?m)^broker_(?:registered|cluster_|log_end|\w+_partitions|\w+_errors|.*_count.*Produce).*")
 
 
 def note(text):
@@ -94,6 +95,13 @@ class Cluster:
         note(f"verified {len(self.load.acknowledged):,} acknowledged records")
         note(f"doctor exits with 0:\n{await self.healthy()}")
 
+    async def print_brokers(self):
+        """Show which partitions each broker leads, and whether it has received or refused batches. It logs neither."""
+        for host in self.hosts:
+            with contextlib.suppress(Exception):  # the host may be off
+                metrics = await host.run("curl", "--silent", "--max-time", "10", "http://127.0.0.1:9182/metrics")
+                print(f"--- the broker of {host.name} ---", *BROKER_STATE.findall(metrics.stdout), sep="\n")
+
     async def finish(self):
         """Verify the cluster, and then all that its nodes have ever logged."""
         await self.verify()
@@ -114,7 +122,9 @@ async def three_hosts(root, *options, file_system="ext4", delay=0.0):
             await cluster.client.boot()
             await cluster.boot(*cluster.hosts)
             yield cluster
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, Stuck):
+                await cluster.print_brokers()
             for log in (service.log for service in (*cluster.etcds.values(), *cluster.nodes.values())):
                 print(f"--- the end of {log} ---", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
             raise
