@@ -222,7 +222,9 @@ def test_the_services_of_0_3_0_are_upgraded_under_load():
         host.run(f"{UPGRADED} repair resume")
         load.await_progress()
 
-        host.run(block("upgrading.md", "install -m 644"))
+        host.run("echo '# a local change' >>/etc/systemd/system/bookkeeper.service")
+        host.run(2 * block("upgrading.md", "install -m 644"))
+        assert "a local change" in host.run("cat /etc/systemd/system/bookkeeper.service.~1~")
         for unit in SERVICES:
             assert (site.show(unit, "Type"), site.show(unit, "NRestarts")) == ("notify", "0")
             assert UPGRADED in host.run(f"cat /proc/{site.show(unit, 'MainPID')}/cmdline")
