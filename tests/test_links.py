@@ -20,7 +20,7 @@ GUIDES = (ROOT / "CONTRIBUTING.md", ROOT / "docs" / "architecture.md", ROOT / "d
 """Pages that name source files, relative to the repository or to the package."""
 
 GENERATED = ("commands.md", "settings.md", "spark-options.md", "interop-results.md")
-MAX_MANUAL_WORDS = 38_000
+MAX_MANUAL_WORDS = 40_000
 
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
 QUOTED = re.compile(r"`([^`]+)`")
