@@ -185,7 +185,7 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.2 and regenerate docs/
 ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
 
 .PHONY: ci
-ci: ci-setup ## test-all, site, test-interop, then a shard of the long tests (about 68 minutes; CI_MINUTES=65; JDK, Maven)
+ci: ci-setup ## test-all, site, test-interop, then a shard of the long tests (about 45 minutes; JDK, Maven)
 	$(BIN)/python -m tests.ci
 
 # --- Fault campaigns ---

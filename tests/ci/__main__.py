@@ -1,7 +1,8 @@
-"""Runs the stages within a time limit, and lists the tests that it did not reach. See docs/testing.md."""
+"""Runs the required stages and one shard of the long tests. An unfinished test fails the run. See docs/testing.md."""
 
 import argparse
 import json
+import math
 import os
 import shlex
 import shutil
@@ -9,130 +10,147 @@ import signal
 import sys
 import tempfile
 import time
-from collections import Counter, defaultdict
+from collections import Counter
+from datetime import date
 from pathlib import Path
 
-from . import order
-from .jobs import Job, run_jobs
-from .plugin import NOT_FINISHED, NOT_REACHED
-from .shards import SHARDS, STATE, Rotation
+from .jobs import COMPLETED, Job, may_start_spark, run_jobs, runs_alone
+from .plugin import NOT_REACHED, read_durations
+from .shards import DURATIONS, STATE, Durations, Rotation, by_file, function_of, shards_of
 
 ROOT = Path(__file__).parents[2]
 TARGETS = {"quick": "test", "standard": "test-standard", "site": "site", "interop": "test-interop"}
 LONG = [sys.executable, "-m", "pytest", "-m", "long", "--stage=long", "--timeout=3600", "-rfEs"]
+
+MINUTES = 85
+MARGIN = 1.3
+"""A shard is chosen only if it would still end in time when it takes this many times longer than expected."""
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.ci", description=__doc__)
     stages = [*TARGETS, "long"]
     parser.add_argument("--stages", nargs="+", choices=stages, default=stages)
-    parser.add_argument("--paths", nargs="+", default=[], help="limit the long stage to these files and directories")
-    parser.add_argument("--plan", action="store_true", help="print the order of the long stage, and run no test")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--all", action="store_true", help="run every long test")
+    which.add_argument("--paths", nargs="+", default=[], help="run the long tests in these files and directories")
+    parser.add_argument("--plan", action="store_true", help="print the shards, and run no test")
+    parser.add_argument("--record", action="store_true", help=f"store the measured durations in {DURATIONS.name}")
     for name, kind, default, meaning in (
-        ("minutes", float, 65, "start no long test after this time"),
-        ("grace", float, 20, "stop all running tests this many minutes later"),
+        ("minutes", float, None, f"stop and fail after this time: by default {MINUTES}, unless --all or --paths"),
+        ("grace", float, 0.75, "minutes in which stopped tests may clean up"),
         ("started", float, time.time(), "when set-up began, in seconds since 1970"),
         ("workers", int, 2, "processes in the long stage"),
-        ("slice", float, 3, "minutes after which a file of long tests yields to the others"),
-        ("base", str, None, "the commit since which packages count as changed"),
-        ("state", Path, STATE, "the file that remembers the next shard"),
-        ("shard", int, None, f"run this shard of long tests, from 0 to {SHARDS - 1}, and remember nothing"),
-        ("seed", str, order.git(ROOT, "log", "-1", "--format=%cs"), "shuffles the long tests"),
+        ("state", Path, STATE, "the file that remembers which long tests are due"),
+        ("shard", int, None, "run this shard of the long tests, and remember nothing"),
     ):
         variable = f"CI_{name.upper()}"
         parser.add_argument(
             f"--{name}", type=kind, default=os.getenv(variable) or default, help=f"{meaning} ({variable})"
         )
     options = parser.parse_args()
-    if not (options.minutes > 0 and min(options.grace, options.slice) >= 0 and options.workers > 0):
-        parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE and CI_SLICE must not be negative")
-    if options.shard not in (None, *range(SHARDS)):
-        parser.error(f"CI_SHARD must be between 0 and {SHARDS - 1}")
-    options.rotation = Rotation.load(options.state) if options.shard is None else Rotation(options.shard)
-    try:
-        options.base = order.find_base(ROOT, options.base, options.rotation.passed_commit)
-    except ValueError as error:
-        parser.error(str(error))
-    options.deadline = time.monotonic() + options.started - time.time() + 60 * options.minutes
-    options.cutoff = options.deadline + 60 * options.grace
+    if options.minutes is None:
+        options.minutes = math.inf if options.all or options.paths else MINUTES
+    if not (options.minutes > 0 and options.grace >= 0 and options.workers > 0):
+        parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE must not be negative")
+    options.cutoff = time.monotonic() + options.started - time.time() + 60 * options.minutes
+    options.durations = Durations(json.loads(DURATIONS.read_text()))
     return options
 
 
+def run(jobs, options, workers=1):
+    run_jobs(jobs, workers, options.cutoff, 60 * options.grace)
+    return jobs
+
+
 def run_target(stage, options, scratch):
-    """Run a required stage, which may use all the time up to the cutoff."""
     progress, target = scratch / stage, TARGETS[stage]
     argument = shlex.quote(f"--progress={progress}")
     environ = {"PYTEST_ARGS": f"{os.getenv('PYTEST_ARGS', '')} {argument}", "MAKEFLAGS": ""}
-    job = Job(f"make {target}", ["make", "--no-print-directory", target], progress, environ, required=True)
-    run_jobs([job], 1, options.cutoff, options.cutoff)
-    return [job]
+    return run([Job(f"make {target}", ["make", "--no-print-directory", target], progress, environ)], options)
 
 
-def plan_long(options, scratch):
-    """Return the finished job that listed the long tests, and the jobs that run them, in order and with reasons."""
+def list_long(options, scratch):
     progress = scratch / "long"
     command = [*LONG, "--collect-only", "-q", f"--progress={progress}", *options.paths]
-    listing = Job("listing the long tests", command, progress)
-    run_jobs([listing], 1, options.cutoff, options.cutoff)
-    if listing.state != "passed":
-        return listing, []
-    changed, rotation = order.changed_paths(ROOT, options.base), options.rotation
-    settings = f"CI_BASE={options.base} CI_SHARD={rotation.shard} CI_SEED={options.seed}"
-    print(f"{settings}; changed packages:", *sorted(order.packages_of(changed)))
-    schedule = [f"--deadline={options.deadline}", f"--slice={60 * options.slice}", f"--shuffle-cases={options.seed}"]
+    return run([Job("listing the long tests", command, progress)], options)[0]
+
+
+def run_files(test_ids, options, scratch):
+    """Run each file in a process of its own. Files that restrict the other worker come first, then the longest."""
+    files, jobs = by_file(test_ids), []
+    ranks = {path: (runs_alone(path), may_start_spark(path), options.durations.of_file(files[path])) for path in files}
     compiled = {"BOOKKEEPER_COMPILED": os.getenv("BOOKKEEPER_COMPILED", "auto")}
-    due, planned = (rotation.current(listing.tests), set(rotation.overdue)), []
-    for index, (reason, path, ids) in enumerate(order.ordered(ROOT, listing.tests, changed, options.seed, *due)):
+    for index, path in enumerate(sorted(files, key=ranks.get, reverse=True)):
         progress = scratch / f"long-{index}"
-        (only := progress.with_suffix(".json")).write_text(json.dumps(ids))
-        command = [*LONG, *schedule, f"--only={only}", f"--progress={progress}", f"--basetemp={progress}.d", path]
-        build = compiled if path.startswith("tests/interop/") else {}
-        log, tests = progress.with_suffix(".log"), dict.fromkeys(ids, NOT_REACHED)
-        planned.append(
-            (reason, Job(f"{path} ({reason})", command, progress, build, log, tests, order.PRIORITIES[reason]))
-        )
-    return listing, planned
+        (only := progress.with_suffix(".json")).write_text(json.dumps(files[path]))
+        command = [*LONG, f"--only={only}", f"--progress={progress}", f"--basetemp={progress}.d", path]
+        build, tests = compiled if path.startswith("tests/interop/") else {}, dict.fromkeys(files[path], NOT_REACHED)
+        jobs.append(Job(path, command, progress, build, progress.with_suffix(".log"), tests))
+    return run(jobs, options, options.workers)
 
 
-def run_long(options, scratch, earlier):
-    """Run each file in a process of its own, and leave the next shard to the next run."""
-    listing, planned = plan_long(options, scratch)
-    jobs, rotation = [job for _, job in planned], options.rotation
-    run_jobs(jobs, options.workers, options.deadline, options.cutoff)
-    if jobs and not options.paths and options.shard is None:
-        rotation.advance({test_id: state for job in jobs for test_id, state in job.tests.items()})
-        if has_passed(earlier + jobs):
-            rotation.passed_commit = order.git(ROOT, "rev-parse", "HEAD")
-        rotation.save(options.state)
-        print(f"the next run takes shard {rotation.shard} of {SHARDS}, after {len(rotation.overdue)} overdue tests")
-    return jobs or [listing]
+def choose_shard(expected, seconds_left):
+    """Return the first shard that fits the remaining time, or else the shortest. `expected` gives their seconds."""
+    fitting = (number for number, seconds in expected.items() if seconds * MARGIN <= seconds_left)
+    chosen, due = next(fitting, min(expected, key=expected.get)), next(iter(expected))
+    if chosen != due:
+        print(f"shard {due} stays due, because it needs {expected[due] / 60:.0f} minutes on this host")
+    return chosen
+
+
+def run_long(options, scratch, stage_seconds):
+    listing, durations = list_long(options, scratch), options.durations
+    if listing.state != "passed":
+        return [listing]
+    if options.all or options.paths:
+        return run_files(listing.tests, options, scratch)
+    shards = shards_of(listing.tests, durations)
+    if options.shard is not None:
+        if options.shard not in range(len(shards)):
+            sys.exit(f"CI_SHARD must be between 0 and {len(shards) - 1}")
+        return run_files(shards[options.shard], options, scratch)
+    rotation, slowdown = Rotation(options.state, shards, date.today().toordinal()), durations.slowdown(stage_seconds)
+    expected = {number: durations.of_shard(shards[number]) * slowdown for number in rotation.order()}
+    number = choose_shard(expected, options.cutoff - time.monotonic())
+    print(f"CI_SHARD={number} of {len(shards)}: {len(shards[number])} tests, about {expected[number] / 60:.0f} minutes")
+    jobs = run_files(shards[number], options, scratch)
+    rotation.advance({test_id for job in jobs if job.state == "passed" for test_id in job.tests})
+    return jobs
 
 
 def print_plan(options):
     with tempfile.TemporaryDirectory(prefix="ci-") as scratch:
-        _, planned = plan_long(options, Path(scratch))
-    print("\norder  tests  reason    file")
-    for number, (reason, job) in enumerate(planned, 1):
-        print(f"{number:5}  {len(job.tests):5}  {reason:8}  {job.command[-1]}")
-    return 0 if planned else 1
+        listing = list_long(options, Path(scratch))
+    for number, shard in enumerate(shards_of(listing.tests, options.durations)):
+        print(f"\nshard {number}: {options.durations.of_shard(shard) / 60:.1f} minutes")
+        for path, ids in by_file(shard).items():
+            print(f"{len(ids):5} tests {options.durations.of_file(ids):5.0f} s  {path}")
+    return 0 if listing.state == "passed" else 1
 
 
-def by_file(tests):
-    files = defaultdict(dict)
-    for test_id, state in tests.items():
-        files[test_id.partition("::")[0]][test_id] = state
-    return files
+def record(stage, jobs, options):
+    durations = options.durations
+    if stage == "long":
+        durations.record({name: seconds for job in jobs for name, seconds in read_durations(job.progress).items()})
+        if options.all and has_passed(jobs):
+            existing = {name for job in jobs for each in job.tests for name in (each, function_of(each))}
+            for name in durations.keys() - existing - TARGETS.keys():
+                del durations[name]
+    elif jobs[0].state == "passed":
+        durations.record({stage: jobs[0].seconds})
+    DURATIONS.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n")
 
 
 def omissions(job):
     """Describe what failed or did not run to its end."""
-    if job.state != "passed" and (job.required or job.state not in job.tests.values()):
+    if job.state != "passed" and job.state not in job.tests.values():
         yield f"{job.state}: {job.name}"
-    for path, tests in by_file(job.tests).items():
-        if set(tests.values()) == {NOT_REACHED}:
-            yield f"{NOT_REACHED}: {path} (all {len(tests)})"
+    for path, ids in by_file(job.tests).items():
+        if all(job.tests[each] == NOT_REACHED for each in ids):
+            yield f"{NOT_REACHED}: {path} (all {len(ids)})"
         else:
-            yield from (f"{state}: {name}" for name, state in tests.items() if state not in ("passed", "skipped"))
+            yield from (f"{job.tests[each]}: {each}" for each in ids if job.tests[each] not in COMPLETED)
 
 
 def count(jobs):
@@ -140,11 +158,7 @@ def count(jobs):
 
 
 def has_passed(jobs):
-    """Running out of time is no failure, unless a required stage is incomplete or no test has passed."""
-    allowed = ("passed", NOT_FINISHED, NOT_REACHED)
-    return count(jobs)["passed"] > 0 and all(
-        job.state == "passed" if job.required else job.state in allowed for job in jobs
-    )
+    return count(jobs)["passed"] > 0 and all(job.state == "passed" for job in jobs)
 
 
 def main():
@@ -158,10 +172,12 @@ def main():
     jobs, times = [], [("set-up", time.time() - options.started, {})]
     scratch = Path(tempfile.mkdtemp(prefix="ci-"))
     for stage in dict.fromkeys(options.stages):
-        began = time.monotonic()
-        ran = run_long(options, scratch, jobs) if stage == "long" else run_target(stage, options, scratch)
+        began, earlier = time.monotonic(), {name: seconds for name, seconds, _ in times}
+        ran = run_long(options, scratch, earlier) if stage == "long" else run_target(stage, options, scratch)
         times.append((stage, time.monotonic() - began, count(ran)))
         jobs += ran
+        if options.record:
+            record(stage, ran, options)
     total, passed = count(jobs), has_passed(jobs)
     print("\n=== summary", *sorted((line for job in jobs for line in omissions(job)), reverse=True), sep="\n")
     for stage, seconds, counts in (*times, ("total", time.time() - options.started, total)):
@@ -169,7 +185,9 @@ def main():
     if passed:
         shutil.rmtree(scratch, ignore_errors=True)
     print("CI passed" if passed else f"CI failed; the logs and files of the long tests are in {scratch}")
-    print(f"{total['passed']} passed, {total['failed']} failed, {total['skipped']} skipped")
+    print(
+        f"{total['passed']} passed, {total.total() - total['passed'] - total['skipped']} failed, {total['skipped']} skipped"
+    )
     return 0 if passed else 1
 
 

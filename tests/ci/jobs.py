@@ -1,10 +1,9 @@
-"""Runs test processes in order, starts none after a deadline, and stops those that outlast a cutoff."""
+"""Runs test processes in order, and stops those that outlast the time limit."""
 
 import os
 import signal
 import subprocess
 import time
-from bisect import insort
 from collections import defaultdict
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -14,7 +13,7 @@ from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds
 
 from .plugin import NOT_FINISHED, NOT_REACHED, read_progress
 
-CLEANUP_SECONDS = 45
+COMPLETED = {"passed", "skipped"}
 
 
 @dataclass
@@ -29,10 +28,6 @@ class Job:
     """Holds the output until the job ends. Without it, the output is passed through."""
     tests: dict = field(default_factory=dict)
     """The state of each test."""
-    priority: int = 0
-    """Lower runs first. A job that has used up its time slice waits behind the others of its priority."""
-    required: bool = False
-    """Whether the run fails unless this job completes."""
     state: str = NOT_REACHED
     seconds: float = 0
 
@@ -51,44 +46,39 @@ class Job:
         self.tests |= read_progress(self.progress)
         if status or "failed" in self.tests.values():
             self.state = "failed"
-        elif status == 0 and ("--collect-only" in self.command or NOT_REACHED not in self.tests.values()):
+        elif status == 0 and ("--collect-only" in self.command or COMPLETED.issuperset(self.tests.values())):
             self.state = "passed"
-
-    def can_resume(self):
-        """Check if the job ended without a failure, and left tests for another time slice."""
-        sliced = any(word.startswith("--slice=") for word in self.command)
-        return sliced and self.state == NOT_FINISHED
 
     def print_result(self):
         output = self.log.read_text(errors="replace") if self.log else ""
         print(f"{output}=== {self.name}: {self.state} after {self.seconds:.0f} s", flush=True)
 
 
-def may_start_spark(job):
-    return "spark" in job.name or job.name.startswith("tests/long/")
+def may_start_spark(path):
+    return "spark" in path or path.startswith("tests/long/")
 
 
-def runs_alone(job):
+def runs_alone(path):
     """Linux divides CPU time among sessions. A deployment has dozens, which would starve a test with only one."""
-    return job.name.startswith("tests/deploy/")
+    return path.startswith("tests/deploy/")
 
 
 def next_job(waiting, running):
     """Return the first job that may start now, if any. Only one Spark runs at once."""
-    spark_runs = any(map(may_start_spark, running))
-    job = next((job for job in waiting if not (spark_runs and may_start_spark(job))), None)
-    return None if job and running and any(map(runs_alone, (job, *running))) else job
+    spark_runs = any(may_start_spark(job.name) for job in running)
+    job = next((job for job in waiting if not (spark_runs and may_start_spark(job.name))), None)
+    return None if job and running and any(runs_alone(each.name) for each in (job, *running)) else job
 
 
-def run_jobs(jobs, workers, deadline, cutoff, clock=time.monotonic):
+def run_jobs(jobs, workers, cutoff, grace, clock=time.monotonic):
     first, last = bounds()
     share = (last + 1 - first) // workers
     ranges = {f"{first + share * index}-{first + share * (index + 1) - 1}" for index in range(workers)}
     waiting, running = list(jobs), {}
     try:
-        while clock() < (cutoff if running else deadline) and (waiting or running):
+        while clock() < cutoff and (waiting or running):
             free = ranges - running.keys()
-            if free and clock() < deadline and (job := next_job(waiting, running.values())):
+            if free and (job := next_job(waiting, running.values())):
                 waiting.remove(job)
                 job.start(min(free))
                 running[min(free)] = job
@@ -98,17 +88,15 @@ def run_jobs(jobs, workers, deadline, cutoff, clock=time.monotonic):
                     del running[ports]
                     job.conclude()
                     job.print_result()
-                    if job.can_resume():
-                        insort(waiting, job, key=lambda each: each.priority)
     finally:
         for job in running.values():
             job.conclude()
-        stop([job.process for job in running.values() if job.process.returncode is None])
+        stop([job.process for job in running.values() if job.process.returncode is None], grace)
         for job in running.values():
             job.print_result()
 
 
-def stop(processes):
+def stop(processes, grace):
     """Interrupt process groups so that fixtures clean up, then kill what is left of them and their descendants."""
     with ExitStack() as stack:
         for pid in with_descendants([process.pid for process in processes]):
@@ -116,7 +104,7 @@ def stop(processes):
                 stack.callback(kill, os.pidfd_open(pid))  # unlike the id, a descriptor never names another process
         for process in processes:
             os.killpg(process.pid, signal.SIGINT)
-        end = time.monotonic() + CLEANUP_SECONDS
+        end = time.monotonic() + grace
         while time.monotonic() < end and any(process.poll() is None for process in processes):
             time.sleep(0.1)
     for process in processes:

@@ -1,65 +1,110 @@
-"""Divides the long tests into fixed shards, of which each run takes the next.
+"""Divides the long tests into shards by their recorded durations, and chooses the shard of a run.
 
-A file outside the clone remembers the next shard, and the tests that were due but have not passed. Without that file,
-the date selects the shard.
+A file outside the clone lists the tests that have not passed in the current round. Without that file, the date selects
+the shard.
 """
 
 import json
 import os
-from collections import Counter
-from dataclasses import asdict, dataclass, field
-from datetime import date
+from collections import defaultdict
 from pathlib import Path
+from statistics import mean
 
-from .order import shuffle_key
-from .plugin import NOT_REACHED
+from .jobs import may_start_spark, runs_alone
 
-SHARDS = 8
-MANY_TESTS = 8
-"""A file with more long tests than this is divided. Smaller ones stay whole, so that their fixtures are set up once."""
+SHARD_SECONDS = 600
+"""The duration of a shard on two cores. A longer test makes its shard longer."""
 
+START_SECONDS = 5
+UNRECORDED_SECONDS = 120
+LISTED_SECONDS = 10
+"""A case of a parametrized test that takes longer is recorded by itself. The others are recorded by their mean."""
+
+DURATIONS = Path(__file__).with_name("durations.json")
 STATE = Path(os.getenv("XDG_CACHE_HOME") or Path.home() / ".cache", "bookkeeper-ci", "rotation.json")
 
 
-def shards_of(test_ids):
-    """Map each test id to its shard. Files in `tests/long` are always divided, because each test takes minutes."""
-    paths = {test_id: test_id.partition("::")[0] for test_id in test_ids}
-    sizes = Counter(paths.values())
-    divided = {path for path, size in sizes.items() if size > MANY_TESTS or path.startswith("tests/long/")}
-    keys = {test_id: test_id if path in divided else path for test_id, path in paths.items()}
-    return {test_id: shuffle_key("shard", key)[0] % SHARDS for test_id, key in keys.items()}
+def by_file(test_ids):
+    files = defaultdict(list)
+    for test_id in test_ids:
+        files[test_id.partition("::")[0]].append(test_id)
+    return files
 
 
-@dataclass
+def function_of(test_id):
+    return test_id.partition("[")[0]
+
+
+class Durations(dict):
+    """Seconds by stage, test function or test id."""
+
+    def of_file(self, test_ids):
+        """Return the time that one process needs for these tests."""
+        return START_SECONDS + sum(self.get(each, self.get(function_of(each), UNRECORDED_SECONDS)) for each in test_ids)
+
+    def of_shard(self, test_ids):
+        """Return the time that two workers need for these tests."""
+        files = {path: self.of_file(ids) for path, ids in by_file(test_ids).items()}
+        alone = sum(files.pop(path) for path in list(files) if runs_alone(path))
+        workers = [sum(files.pop(path) for path in list(files) if may_start_spark(path)), 0]
+        for seconds in sorted(files.values(), reverse=True):
+            workers = [min(workers) + seconds, max(workers)]
+        return alone + max(workers)
+
+    def slowdown(self, stages):
+        """Return how many times longer than recorded these stages took, and at least 1."""
+        known = stages.keys() & self.keys()
+        return max(1, sum(stages[each] for each in known) / sum(self[each] for each in known)) if known else 1
+
+    def record(self, measured):
+        short = defaultdict(list)
+        for name, seconds in measured.items():
+            self.pop(name, None)
+            short[name if seconds > LISTED_SECONDS else function_of(name)].append(seconds)
+        self |= {name: round(mean(each), 1) for name, each in short.items()}
+
+
+def shards_of(test_ids, durations):
+    """Return lists of test ids. A file is divided only if it exceeds a shard, as each part sets up its fixtures."""
+    parts = []
+    for ids in by_file(test_ids).values():
+        parts.append(ids[:1])
+        for test_id in ids[1:]:
+            if durations.of_file([*parts[-1], test_id]) > SHARD_SECONDS:
+                parts.append([])
+            parts[-1].append(test_id)
+    shards = []
+    for part in sorted(parts, key=durations.of_file, reverse=True):
+        for shard in shards:
+            if durations.of_shard(shard + part) <= max(SHARD_SECONDS, durations.of_shard(shard)):
+                shard.extend(part)
+                break
+        else:
+            shards.append(part)
+    return shards
+
+
 class Rotation:
-    """The state that one run leaves for the next."""
+    """The tests that have yet to pass in this round, in the order of their turns. A round starts at shard `first`."""
 
-    shard: int = field(default_factory=lambda: date.today().toordinal() % SHARDS)
-    overdue: list = field(default_factory=list)
-    """The tests that failed, and those of earlier shards that no run has reached."""
-    passed_commit: str = ""
-
-    @classmethod
-    def load(cls, path):
+    def __init__(self, path, shards, first):
+        self.path = path
+        numbers = [(first + step) % len(shards) for step in range(len(shards))]
+        self.numbers = {test_id: number for number in numbers for test_id in shards[number]}
         try:
-            return cls(**json.loads(path.read_text()))
-        except (FileNotFoundError, ValueError, TypeError):
-            return cls()
+            stored = [each for each in json.loads(path.read_text())["overdue"] if each in self.numbers]
+        except (FileNotFoundError, ValueError, TypeError, KeyError):
+            stored = []
+        self.overdue = stored or list(self.numbers)
 
-    def save(self, path):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(asdict(self)))
+    def order(self):
+        """Return the numbers of all shards, starting with those that are due."""
+        return list(dict.fromkeys(self.numbers[each] for each in (*self.overdue, *self.numbers)))
 
-    def current(self, test_ids):
-        """Return those of all long tests that are in this run's shard."""
-        return {test_id for test_id, shard in shards_of(test_ids).items() if shard == self.shard % SHARDS}
-
-    def advance(self, states):
-        """Move to the next shard, given the state of every long test after this run."""
-        due = self.current(states) | set(self.overdue)
-        self.overdue = [
-            test_id
-            for test_id, state in states.items()
-            if state == "failed" or (state == NOT_REACHED and test_id in due)
-        ]
-        self.shard = (self.shard + 1) % SHARDS
+    def advance(self, passed):
+        """Store that these tests have had their turn. If none was due, a round starts behind those that still are."""
+        if passed.isdisjoint(self.overdue):
+            self.overdue = list(dict.fromkeys([*self.overdue, *self.numbers])) if passed else self.overdue
+        self.overdue = [each for each in self.overdue if each not in passed]
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        self.path.write_text(json.dumps({"overdue": self.overdue}))
