@@ -92,6 +92,20 @@ class Site:
         self.host.wait(f"test $(systemctl show --value --property NRestarts {unit}) -gt {restarts}")
         self.await_active(unit)
 
+    def check_watchdog(self, unit):
+        """Shorten the watchdog's timeout. A sound process must outlast it, and a stopped one must be replaced."""
+        folder = f"/run/systemd/system/{unit}.service.d"
+        self.host.run(f"mkdir {folder}; printf '[Service]\\nWatchdogSec=15\\n' >{folder}/short.conf")
+        self.host.run(f"systemctl daemon-reload; systemctl restart {unit}")
+        pid = self.show(unit, "MainPID")
+        time.sleep(20)
+        assert (self.show(unit, "MainPID"), self.show(unit, "SubState")) == (pid, "running")
+        self.host.run(f"kill -STOP {pid}")
+        self.host.wait(f"journalctl --unit {unit} --grep 'most recent call first'")
+        self.host.run(f"rm -r {folder}; systemctl daemon-reload")
+        self.await_active(unit)
+        assert self.show(unit, "MainPID") != pid
+
     def check_reboots(self, units, load):
         """Reboot cleanly. Then kill the machine together with the store, and boot it first."""
         self.host.shut_down()
@@ -144,6 +158,7 @@ def test_a_node_starts_and_recovers_from_crashes_and_reboots(site):
     assert site.show(unit, "MainPID") == node
 
     site.crash(unit)
+    site.check_watchdog(unit)
     load.await_progress()
     site.check_busy_port_is_retried(unit, 3181)
     site.check_reboots([unit], load)

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import ssl
+import subprocess
 import urllib.error
 import urllib.request
 from contextlib import AsyncExitStack, asynccontextmanager, closing
@@ -16,6 +17,7 @@ import pytest
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from tests.support.certificates import Pki
+from tests.support.programs import require
 from tests.support.waiting import until
 
 from .test_commands import run, start
@@ -228,18 +230,28 @@ async def test_a_new_node_does_not_wait_long_for_a_wrong_store(tmp_path):
 
 
 @pytest.mark.long
-async def test_probes_work_with_a_certificate_that_names_only_the_machine(tmp_path):
-    pki = Pki(tmp_path / "pki")
+async def test_a_node_sees_its_processes_with_any_certificate(tmp_path):
+    """The certificate allows only `serverAuth`, names only the machine, and has another issuer than the clients'."""
+    clients, key, certificate = Pki(tmp_path / "pki"), tmp_path / "node.key", tmp_path / "node.pem"
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=node"
+    request += " -addext subjectAltName=DNS:localhost -addext extendedKeyUsage=serverAuth"
+    subprocess.run([require("openssl"), *request.split(), "-keyout", key, "-out", certificate], check=True)
     (conf := tmp_path / "node.conf").write_text(
-        f"httpServerTlsEnable=true\nhttpServerKeyStorePath={pki.issue('node', hosts=['localhost']).combined}\n"
-        f"httpServerTrustStorePath={pki.ca}\nallowLoopback=true\n"
+        f"httpServerTlsEnable=true\nhttpServerKeyStorePath={key}\nhttpServerCertificatePath={certificate}\n"
+        f"httpServerTrustStorePath={clients.ca}\nallowLoopback=true\n"
     )
-    node, context = Node(tmp_path / "node"), ssl.create_default_context(cafile=pki.ca)
+    node, context = Node(tmp_path / "node"), ssl.create_default_context(cafile=certificate)
 
-    def probe():
-        with closing(http.client.HTTPSConnection("localhost", node.status_port, context=context)) as connection:
-            connection.request("GET", "/ready")
-            return connection.getresponse().read() == b"OK\n"
+    def get(path, offset=0):
+        port = node.status_port + offset
+        with closing(http.client.HTTPSConnection("localhost", port, context=context)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().read().decode()
 
     async with node.ready("--init", "--bookies", 1, "--conf", conf, "--address", "localhost"):
-        await until(probe, "the node is ready", pause=0.2)
+        await until(lambda: get("/ready") == "OK\n", "the node is ready", pause=0.2)
+        assert "bookie_disk_full" not in get("/metrics") + get("/metrics", 3)
+        context.load_cert_chain(clients.issue("prometheus").combined)
+        assert 'bookie_disk_full{process="bookie-1"' in get("/metrics")
+        assert "autorecovery_up 1" in get("/metrics", 1)
+        assert "bookie_disk_full" in get("/metrics", 3)

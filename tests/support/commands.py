@@ -135,8 +135,8 @@ def _be_command(words: list[str], environ: dict[str, str]) -> None:
     except SystemExit as end:
         code = end.code or 0
     finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
+        sys.stdout.close()  # as at an ordinary exit, this waits for a server's queued output
+        sys.stderr.close()
         os._exit(code if isinstance(code, int) else 1)
 
 

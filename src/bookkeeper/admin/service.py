@@ -15,9 +15,10 @@ from ..autorecovery.daemon import AutoRecovery
 from ..bookie.bookie import Bookie
 from ..bookie.live_settings import LiveSettings
 from ..config import ServerConfiguration
+from ..processes.link import supervisor_link
 from ..runtime import Runtime
 from ..web.messages import Handler, Reply, Request, text
-from ..web.routes import Routes
+from ..web.routes import PROBES, Routes
 from ..web.security import secured_server
 from ..web.server import AdminServer
 from .api.access import Access
@@ -56,9 +57,9 @@ async def serving(
         metrics.start()
         held.push_async_callback(metrics.close)
         if config.httpServerEnabled:
-            server = secured_server(
-                runtime, config, config.httpServerHost, _api(runtime, config, metrics, bookie, held)
-            )
+            handlers = _api(runtime, config, metrics, bookie, held)
+            _serve_supervisor(runtime, handlers, held)
+            server = secured_server(runtime, config, config.httpServerHost, handlers)
             held.push_async_callback(server.close)
             metrics.tls_contexts += filter(None, [server.tls])
             await server.start(config.httpServerHost, config.httpServerPort)
@@ -70,6 +71,15 @@ async def serving(
             except OSError as error:
                 log.warning("metrics are not published: %s", error.strerror)
         yield autorecovery_begins
+
+
+def _serve_supervisor(runtime: Runtime, handlers: dict[str, Handler], held: AsyncExitStack) -> None:
+    """Serve the probes and metrics without credentials on the private link of a supervised process."""
+    if link := supervisor_link():
+        paths = handlers.keys() & {"/metrics", *PROBES}
+        server = AdminServer(runtime, Routes({path: handlers[path] for path in paths}))
+        held.push_async_callback(server.close)
+        held.enter_context(link.serving(server.new_protocol))
 
 
 def _api(

@@ -13,6 +13,7 @@ from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..streams.internal import parse_namespace
 from . import output
+from .logs import log_warnings
 from .options import duration_option
 from .session import check_address, stoppable
 from .settings import ClusterOptions
@@ -40,7 +41,7 @@ def console(
     Shows findings, repair progress, traffic, bookies, ledgers and streams. Tokens and TLS come from the httpServer*
     settings, as for the HTTP API. Ctrl-C or SIGTERM stops it.
     """
-    output.log_warnings()
+    log_warnings()
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     if not host:  # usually an unset shell variable
         output.fail("--host is empty: pass an address, or omit the option", output.EXIT_USAGE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import logging
 import sys
@@ -11,6 +12,8 @@ from typing import Annotated
 
 import typer
 
+from ..processes.hangs import HANG_SIGNAL
+from ..processes.output import queue_output
 from .output import LiteralFormatter
 
 
@@ -56,7 +59,23 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(fields)
 
 
+def prepare_server_output() -> None:
+    """Keep output from blocking this process, and print its stacks if it is ended because it hangs."""
+    if sys.stderr is not None and sys.stderr is sys.__stderr__:
+        faulthandler.register(HANG_SIGNAL, chain=True)  # the signal's default action then ends the process
+    queue_output()
+
+
+def log_warnings() -> None:
+    """Log a server's warnings to stderr, with their time and source."""
+    prepare_server_output()
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(LiteralFormatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])
+
+
 def log_to_stderr(level: LogLevel, style: LogFormat) -> None:
+    prepare_server_output()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if style is LogFormat.JSON else TextFormatter())
     logging.basicConfig(level=level.value, handlers=[handler])

@@ -17,7 +17,17 @@ from ..runtime import Runtime
 from ..runtime.disk.files import RealFiles
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .options import Commands, duration_option
-from .output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, print_notice, showing_progress
+from .output import (
+    EXIT_USAGE,
+    cli_errors,
+    counted,
+    execute,
+    fail,
+    print_line,
+    print_notice,
+    print_ready,
+    showing_progress,
+)
 from .session import Access, administer, check_address, stoppable
 from .settings import ClusterOptions
 from .shell.cluster import initnewcluster
@@ -76,7 +86,7 @@ def _keep_backups(directory: Path, cluster: ClusterOptions, interval: float, nam
         check_address(uri, runtime, settings)
         keeper = BackupKeeper(runtime, settings, uri, str(directory.absolute()), interval, namespaces)
         with exclusive_directory(directory), stoppable() as stop:
-            print_line(f"keeping backups in {directory}")
+            print_ready(f"keeping backups in {directory}")
             running = await stop.race(keeper.run())
             if not running.cancelled():
                 running.result()

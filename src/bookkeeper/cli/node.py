@@ -32,6 +32,7 @@ URI_HELP = (
     "settings, else as at the last start, else BOOKKEEPER_URI, else an SQLite file in --dir."
 )
 CONF_HELP = f"A file that overrides settings. Those of the broker start with `{BROKER_PREFIX}`. Default: BOOKIE_CONF."
+HangTimeoutOption = Annotated[float, duration_option(min=5, help="Seconds after which a hung process is replaced.")]
 
 
 def node(
@@ -63,14 +64,15 @@ def node(
     backup_interval: Annotated[
         float, duration_option(min=1, help="Seconds between metadata backups. A large store gets longer intervals.")
     ] = NodeOptions.backup_seconds,
+    hang_timeout: HangTimeoutOption = NodeOptions.hang_seconds,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
     log_level: LogLevelOption = LogLevel.INFO,
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
     """Run everything that a machine of a cluster needs, with production settings.
 
-    It supervises bookies, autorecovery, stream maintenance and metadata backups, and restarts any that fail. SIGTERM,
-    SIGHUP and Ctrl-C stop it cleanly. Exit codes: 0 clean stop, 1 invalid settings, 2 or more failed to start.
+    It supervises bookies, autorecovery, stream maintenance and metadata backups, and restarts any that fail or hang.
+    SIGTERM, SIGHUP and Ctrl-C stop it cleanly. Exit codes: 0 clean stop, 1 invalid settings, 2 or more failed to start.
     """
     log_to_stderr(log_level, log_format)
     with failing_on(ConfigurationError, ExitCode.INVALID_CONF):
@@ -79,7 +81,7 @@ def node(
         web = _host_and_port("--console-address", console_address)
     logs = ("--log-level", log_level.value, "--log-format", log_format.value)
     options = NodeOptions(
-        settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval, logs
+        settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval, logs, hang_timeout
     )
     raise typer.Exit(int(run_server(lambda runtime: _run(runtime, directory, options))))
 

@@ -106,13 +106,18 @@ def confirm_on_terminal(question: str, force: bool) -> None:
 
 def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
     """Run a command's coroutine; turn this package's errors into one line, Ctrl-C into exit code 130."""
+    from ..processes.heartbeat import heartbeats
     from ..runtime.real import run
+
+    async def watched(runtime: Runtime) -> T:
+        with heartbeats():
+            return await main(runtime)
 
     if logging.lastResort is not None:  # prints the warnings of commands that do not set up logging
         logging.lastResort.setFormatter(LiteralFormatter())
     try:
         with cli_errors():
-            result: T = run(main)
+            result: T = run(watched)
             return result
     except (KeyboardInterrupt, asyncio.CancelledError):
         raise typer.Exit(EXIT_INTERRUPTED) from None
@@ -256,13 +261,6 @@ class LiteralFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         return printable(super().format(record)).replace("\n", "\n    ")
-
-
-def log_warnings() -> None:
-    """Log warnings to stderr, with their time and source."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(LiteralFormatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
-    logging.basicConfig(level=logging.WARNING, handlers=[handler])
 
 
 def human_bytes(size: float) -> str:

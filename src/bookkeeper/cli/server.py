@@ -22,6 +22,7 @@ from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..processes.instances import MAX_INSTANCES, run_instances
+from ..processes.output import stderr_pipe
 from ..runtime import Runtime
 from ..settings.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
 from ..settings.startup import check_clients
@@ -312,8 +313,8 @@ def _listen_to_signals(stop: asyncio.Event) -> None:
             continue  # under nohup
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGQUIT, _print_tasks)
-    with contextlib.suppress(OSError, ValueError, AttributeError):  # stderr may be no file
-        faulthandler.register(signal.SIGQUIT, all_threads=True, chain=True)
+    if sys.stderr is not None:
+        faulthandler.register(signal.SIGQUIT, stderr_pipe(), all_threads=True, chain=True)
 
 
 def _print_tasks() -> None:

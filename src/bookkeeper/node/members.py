@@ -42,9 +42,8 @@ class Members:
             ).child
             host, _, port = plan.broker_settings["metrics.address"].rpartition(":")
             host = "127.0.0.1" if host.strip("[]") in _ALL_INTERFACES else host.strip("[]")
-            members.append(
-                Member("broker", child, Endpoint("broker", host, int(port), "http") if port else None, "/ready")
-            )
+            endpoint = Endpoint("broker", host, int(port), "http") if port else None
+            members.append(Member("broker", child, "/ready" if endpoint else None, endpoint))
         if options.console:
             listen = ("--host", options.console_host, "--port", str(options.console_port))
             members.append(self._client("console", "console=", "console", *listen, *namespace))
@@ -59,20 +58,14 @@ class Members:
     def _bookie(self, number: int, port: int) -> Member:
         own = self._plan.bookies[port]
         command = ["bookie", "--conf", self._write(f"bookie-{number}.conf", own), *self._plan.options.log_arguments]
-        endpoint = self._api(int(own.get("httpServerPort", 0)))
-        return Member(f"bookie-{number}", Child(port, command, self._environment), endpoint, "/api/v1/bookie/is_ready")
+        return Member(f"bookie-{number}", Child(port, command, self._environment), self._probe("bookie"))
 
     def _autorecovery(self) -> Member:
         port = self._plan.options.status_port + AUTORECOVERY_OFFSET
         conf = self._write("autorecovery.conf", {"httpServerPort": str(port)})
         command = ["autorecovery", "--conf", conf, *self._plan.options.log_arguments]
         child = Child("autorecovery", command, self._environment, re.compile("autorecovery runs as "))
-        return Member("autorecovery", child, self._api(port), "/api/v1/autorecovery/is_ready")
+        return Member("autorecovery", child, self._probe("autorecovery"))
 
-    def _api(self, port: int) -> Endpoint | None:
-        """Return the address of the HTTP API of a bookie or of autorecovery."""
-        config = self._plan.config
-        if not config.httpServerEnabled:
-            return None
-        host = "127.0.0.1" if config.httpServerHost in _ALL_INTERFACES else config.httpServerHost
-        return Endpoint("httpserver", host, port, "https" if config.httpServerTlsEnable else "http")
+    def _probe(self, service: str) -> str | None:
+        return f"/api/v1/{service}/is_ready" if self._plan.config.httpServerEnabled else None

@@ -17,6 +17,7 @@ from ..config import ServerConfiguration
 from ..errors import ConfigurationError, CorruptMetadata
 from ..metadata.formats.cookie import Cookie, parse_cookie
 from ..metadata.uri import configured_service_uri, parse_service_uri
+from ..processes.hangs import HANG_SECONDS
 from ..processes.instances import MAX_INSTANCES, check_directories, instances_of
 from ..runtime import Files, Runtime, cgroup
 from ..settings.compatibility import has_cookie
@@ -30,7 +31,7 @@ AUTORECOVERY_OFFSET, BROKER_OFFSET, BOOKIES_OFFSET = 1, 2, 3
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """What the user has asked for."""
+    """The options of `bookkeeper node`."""
 
     settings: Mapping[str, str]
     """Bookie and client settings, and broker settings with their prefix."""
@@ -46,6 +47,7 @@ class NodeOptions:
     console_port: int = 8090
     backup_seconds: float = DEFAULT_INTERVAL_SECONDS
     log_arguments: tuple[str, ...] = ()
+    hang_seconds: float = HANG_SECONDS
 
 
 @dataclass(frozen=True)

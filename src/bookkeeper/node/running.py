@@ -45,7 +45,7 @@ async def run_node(runtime: Runtime, plan: Plan) -> int:
     checks.check_disks(runtime, plan)
     await check_clients(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
-    server = Status(runtime, plan.config, address, members).server(options.status_host)
+    server = Status(runtime, plan.config, members).server(options.status_host)
     try:
         await server.start(options.status_host, options.status_port, "pass another --status-address")
         for line in describe(plan, address, members):
@@ -92,7 +92,7 @@ class _NodeSupervisor(Supervisor):
     what = "processes"
 
     def __init__(self, runtime: Runtime, plan: Plan, address: str, children: Sequence[Child]) -> None:
-        super().__init__(children)
+        super().__init__(children, plan.options.hang_seconds)
         self._runtime = runtime
         self._plan = plan
         self._address = address

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from ..admin.metrics.page import METRICS
 from ..config import ServerConfiguration
@@ -13,14 +14,19 @@ from ..metadata.api import Endpoint
 from ..processes.supervisor import Child
 from ..runtime import Runtime
 from ..web.auth import Authenticator
-from ..web.client import HttpClient, HttpError
+from ..web.client import HttpClient, HttpError, get_from_child
 from ..web.messages import Reply, Request, text
 from ..web.routes import Routes
 from ..web.security import secured_server
 from ..web.server import AdminServer
 
-TIMEOUT_SECONDS = 5.0
-"""Below Prometheus's default scrape timeout, so that one hung process does not hide the others."""
+PROBE_SECONDS = 5.0
+
+SCRAPE_SECONDS = 30.0
+"""The assumed timeout of a collector that does not state its own, as Prometheus does."""
+
+SCRAPE_SHARE = 0.7
+"""The part of that timeout which the processes get, so that one hung process does not hide the others."""
 
 _SAMPLE = re.compile(r"([^\s{]+)(?:\{(.*)\})? (.*)")
 
@@ -31,20 +37,20 @@ class Member:
 
     name: str
     child: Child
-    endpoint: Endpoint | None = None
-    """Where it serves `/metrics`, if anywhere."""
     probe: str | None = None
-    """The path of its readiness probe there."""
+    """The path of its readiness probe. A process that has one also serves `/metrics`."""
+    endpoint: Endpoint | None = None
+    """The address that serves both without TLS or credentials. Default: the child's private link."""
 
 
 class Status:
     """Responds to status requests by asking the processes, so it costs nothing in between."""
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, address: str, members: Sequence[Member]) -> None:
+    def __init__(self, runtime: Runtime, config: ServerConfiguration, members: Sequence[Member]) -> None:
         self._runtime = runtime
         self._config = config
         self._members = members
-        self._client = HttpClient(runtime, config, TIMEOUT_SECONDS, server_name=address)
+        self._client = HttpClient(runtime, config, PROBE_SECONDS)
         self._credentials = Authenticator(runtime, config)
 
     def server(self, host: str) -> AdminServer:
@@ -54,10 +60,12 @@ class Status:
             return secured_server(self._runtime, self._config, host, handlers, public={"/ready"})
         return AdminServer(self._runtime, Routes(handlers))
 
-    async def _get(self, endpoint: Endpoint, path: str) -> str:
+    async def _get(self, member: Member, path: str, timeout: float) -> str:
         """Return the body of a successful response. Raises `HttpError`."""
-        token = self._credentials.read_only_token() or self._credentials.admin_token()
-        status, body = await self._client.request(endpoint, "GET", path, None if endpoint.id == "broker" else token)
+        if member.child.link is None:
+            raise HttpError("is not running")
+        connect = partial(self._client.connect, member.endpoint) if member.endpoint else member.child.link.connect
+        status, body = await get_from_child(connect, path, timeout)
         if status != 200:
             raise HttpError(body.strip()[:200] or f"status {status}")
         return body
@@ -69,24 +77,29 @@ class Status:
     async def _problem(self, member: Member) -> str | None:
         if not member.child.is_ready:
             return f"{member.name}: {'has failed; see the log' if member.child.failures else 'is starting'}"
-        if member.endpoint is not None and member.probe is not None:
+        if not member.child.is_responsive:
+            return f"{member.name}: does not respond"
+        if member.probe is not None:
             try:
-                await self._get(member.endpoint, member.probe)
+                await self._get(member, member.probe, PROBE_SECONDS)
             except HttpError as error:
                 return f"{member.name}: {error}"
         return None
 
-    async def _metrics(self, _request: Request) -> Reply:
-        pages = await asyncio.gather(*map(self._page, self._members))
-        merged = merge({member.name: page for member, page in zip(self._members, pages, strict=True)})
+    async def _metrics(self, request: Request) -> Reply:
+        stated = request.headers.get("x-prometheus-scrape-timeout-seconds", "")
+        timeout = SCRAPE_SHARE * (float(stated) if re.fullmatch(r"[0-9]{1,4}(\.[0-9]*)?", stated) else SCRAPE_SECONDS)
+        pages = await asyncio.gather(*(self._page(member, timeout) for member in self._members))
+        named = {member.name: page for member, page in zip(self._members, pages, strict=True)}
+        merged = await asyncio.to_thread(merge, named)  # a broker's page can have millions of lines
         return Reply(200, merged.encode(), METRICS)
 
-    async def _page(self, member: Member) -> str:
+    async def _page(self, member: Member, timeout: float) -> str:
         """Return a process's metrics, followed by those that the node keeps about it."""
-        page, is_up = "", member.child.is_ready
-        if member.endpoint is not None and member.child.process is not None:
+        page, is_up = "", member.child.is_ready and member.child.is_responsive
+        if member.probe is not None and member.child.is_responsive:
             try:
-                page = await self._get(member.endpoint, "/metrics")
+                page = await self._get(member, "/metrics", timeout)
             except HttpError:
                 is_up = False
         return page + (

@@ -1,4 +1,4 @@
-"""Runs `bookkeeper` commands as child processes, forwards their output, and restarts those that end.
+"""Runs `bookkeeper` commands as child processes, forwards their output, and restarts those that end or hang.
 
 Bookies start before the other children, and stop after them. If one fails during its first startup, all are stopped.
 
@@ -21,7 +21,9 @@ from dataclasses import dataclass, field
 from typing import Any, TextIO
 
 from ..runtime.waiting.backoff import Backoff, Pauses
-from . import notification
+from . import link, notification
+from .hangs import HANG_SECONDS, HANG_SIGNAL, HangDetector
+from .link import ChildLink
 
 PAUSES = Backoff(first=1.0, longest=60.0)
 """The backoff between restarts of a child."""
@@ -34,6 +36,9 @@ BOOKIES_FIRST_SECONDS = 120.0
 
 CLIENT_STOP_SECONDS = 30.0
 """How long a child that stores nothing may take to stop. Bookies bound their own shutdown."""
+
+STACKS_SECONDS = 5.0
+"""How long a hung child may take to print its stacks."""
 
 BOOKIE_READY = re.compile(r"bookie \S+ serves")
 
@@ -50,6 +55,10 @@ class Child:
     """Matches the start of the line that the process prints when it is ready."""
     pauses: Pauses = field(default_factory=lambda: Pauses(PAUSES))
     process: Process | None = None
+    link: ChildLink | None = None
+    """The link to the running process."""
+    is_responsive: bool = True
+    """Whether its event loop has sent a heartbeat recently."""
     is_ready: bool = False
     was_ready: bool = False
     """Whether it has ever completed its startup."""
@@ -76,7 +85,8 @@ class Supervisor:
     what = "instances"
     """The name of the children in messages."""
 
-    def __init__(self, children: Sequence[Child]) -> None:
+    def __init__(self, children: Sequence[Child], hang_seconds: float = HANG_SECONDS) -> None:
+        self._hang_seconds = hang_seconds
         self.children = children
         self.bookies = [child for child in children if child.is_bookie]
         self.stopping = asyncio.Event()
@@ -162,24 +172,39 @@ class Supervisor:
 
     async def _run_once(self, child: Child) -> int:
         """Run a child's process, and return its exit code or negated signal number."""
-        environment = {key: value for key, value in child.environment.items() if key != notification.VARIABLE}
-        try:
-            process = child.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "bookkeeper.cli.local.child", str(os.getpid()), *child.command,
-                stdin=DEVNULL, stdout=PIPE, stderr=PIPE, limit=LINE_BYTES, start_new_session=True, env=environment,
-            )  # fmt: skip
-        except OSError as error:  # such as a shortage of memory, which must not end the other children
-            write_line(sys.stderr, f"error: cannot start a process: {error}")
-            return 126
-        if self.stopping.is_set():  # while it was being started
-            child.send_signal(signal.SIGTERM)
-        assert process.stdout is not None
-        assert process.stderr is not None
-        await asyncio.gather(
-            self._forward_output(child, process.stdout, sys.stdout),
-            self._forward_output(child, process.stderr, sys.stderr),
-        )
-        return await process.wait()
+        with contextlib.ExitStack() as stack:
+            try:
+                child_link = stack.enter_context(contextlib.closing(ChildLink()))
+                process = child.process = await _spawn(child, child_link)
+            except OSError as error:  # such as a shortage of memory, which must not end the other children
+                write_line(sys.stderr, f"error: cannot start a process: {error}")
+                return 126
+            child.link, child.is_responsive = child_link, True
+            stack.callback(setattr, child, "link", None)
+            stack.callback(asyncio.create_task(self._end_if_hung(child, process.pid, child_link)).cancel)
+            if self.stopping.is_set():  # while it was being started
+                child.send_signal(signal.SIGTERM)
+            assert process.stdout is not None
+            assert process.stderr is not None
+            await asyncio.gather(
+                self._forward_output(child, process.stdout, sys.stdout),
+                self._forward_output(child, process.stderr, sys.stderr),
+            )
+            return await process.wait()
+
+    async def _end_if_hung(self, child: Child, pid: int, child_link: ChildLink) -> None:
+        """Watch a process from its start to its exit. Ending it is as safe as a crash."""
+        detector = HangDetector(pid, self._hang_seconds)
+        while not detector.hangs:
+            await asyncio.sleep(detector.interval)
+            detector.check(had_heartbeat=child_link.had_heartbeat(), is_starting=not child.is_ready)
+            child.is_responsive = detector.is_responsive
+        write_line(sys.stderr, f"error: {child} has hung for {self._hang_seconds:g} s: ending it with a stack dump")
+        child.send_signal(HANG_SIGNAL)
+        child.send_signal(signal.SIGCONT)  # a stopped process handles no signal
+        await asyncio.sleep(STACKS_SECONDS)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)  # a script that it has started would keep its pipes open
 
     async def _forward_output(self, child: Child, lines: asyncio.StreamReader, out: TextIO) -> None:
         """Forward a child's output with its label, and detect when it is ready."""
@@ -194,10 +219,20 @@ class Supervisor:
             text = line.decode(errors="replace").rstrip()
             write_line(out, f"{{{member}, {text[1:]}" if text.startswith('{"time": ') else f"[{child.label}] {text}")
             if child.ready_line.match(text) and not self.stopping.is_set():
-                child.is_ready = child.was_ready = True
+                child.is_ready = child.was_ready = child.is_responsive = True
                 child.attempted.set()
                 child.pauses.reset()
                 self.on_change()
+
+
+async def _spawn(child: Child, child_link: ChildLink) -> Process:
+    environment = {key: value for key, value in child.environment.items() if key != notification.VARIABLE}
+    with child_link.inherited as inherited:
+        return await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "bookkeeper.cli.local.child", str(os.getpid()), *child.command,
+            stdin=DEVNULL, stdout=PIPE, stderr=PIPE, limit=LINE_BYTES, start_new_session=True,
+            pass_fds=[inherited.fileno()], env=environment | {link.VARIABLE: str(inherited.fileno())},
+        )  # fmt: skip
 
 
 def _signal_all(children: Iterable[Child], number: signal.Signals) -> None:
@@ -215,7 +250,5 @@ def _exit_code(code: int) -> int:
 
 
 def write_line(out: TextIO, line: str) -> None:
-    """Write a line at once. It is dropped if the log's disk is full or its reader has gone."""
-    with contextlib.suppress(OSError):
-        out.write(line + "\n")
-        out.flush()
+    """Write a line in one piece. A server's streams neither block nor fail (`output`)."""
+    out.write(line + "\n")

@@ -144,7 +144,7 @@ class RealRuntime(Runtime):
         logging.shutdown()
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(OSError, ValueError):
-                stream.flush()
+                stream.close()  # unlike a flush, this waits for a server's queued output
         os._exit(code)
 
     def hostname(self) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from functools import cached_property
+from collections.abc import Awaitable, Callable
+from functools import cached_property, partial
 from typing import cast
 
 import h11
@@ -18,6 +19,8 @@ from .tls import TlsStarter
 
 MAX_RESPONSE_BYTES = 8 << 20
 
+Connect = Callable[[asyncio.Protocol], Awaitable[asyncio.Transport]]
+
 
 class HttpError(BookKeeperError):
     """A request got no complete response."""
@@ -30,9 +33,7 @@ def authority(endpoint: Endpoint) -> str:
 class HttpClient:
     """Sends HTTP requests, each on a new connection."""
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, timeout: float, server_name: str = "") -> None:
-        """`server_name` is the name that certificates must have, if it is not the host that is connected to."""
-        self._server_name = server_name
+    def __init__(self, runtime: Runtime, config: ServerConfiguration, timeout: float) -> None:
         self._runtime = runtime
         self._config = config
         self._timeout = timeout
@@ -52,37 +53,51 @@ class HttpClient:
             headers += [("content-type", "application/json"), ("content-length", str(len(body)))]
         url = f"{endpoint.protocol}://{authority(endpoint)}{target.partition('?')[0]}"
         try:
-            exchange = _Exchange(h11.Request(method=method, target=target, headers=headers), body)
-            async with asyncio.timeout(self._timeout):
-                await self._send(endpoint, exchange)
-        except TimeoutError:
-            raise HttpError(f"{url}: no response within {self._timeout:g} s") from None
-        except (OSError, ValueError, OverflowError, h11.ProtocolError, ConfigurationError) as error:
+            request = h11.Request(method=method, target=target, headers=headers)
+            exchange = _Exchange(request, body, MAX_RESPONSE_BYTES)
+            return await exchange.run(partial(self.connect, endpoint), self._timeout)
+        except (HttpError, ValueError, h11.ProtocolError) as error:
             raise HttpError(f"{url}: {error}") from None
-        if exchange.error:
-            raise HttpError(f"{url}: {exchange.error}")
-        return exchange.status, exchange.body.decode(errors="replace")
 
-    async def _send(self, endpoint: Endpoint, exchange: _Exchange) -> None:
-        name = self._server_name or endpoint.host
-        protocol = TlsStarter(exchange, self._tls, name) if endpoint.protocol == "https" else exchange
-        transport, _ = await self._runtime.network.connect(endpoint.host, endpoint.port, lambda: protocol, timeout=None)
-        try:
-            await exchange.done.wait()
-        finally:
-            transport.abort()
+    async def connect(self, endpoint: Endpoint, protocol: asyncio.Protocol) -> asyncio.Transport:
+        outer = TlsStarter(protocol, self._tls, endpoint.host) if endpoint.protocol == "https" else protocol
+        transport, _ = await self._runtime.network.connect(endpoint.host, endpoint.port, lambda: outer, timeout=None)
+        return transport
+
+
+async def get_from_child(connect: Connect, path: str, timeout: float) -> tuple[int, str]:
+    """Return the status and the text of a child process's response, which may have any size. Raises `HttpError`."""
+    request = h11.Request(method="GET", target=path, headers=[("host", "localhost"), ("connection", "close")])
+    return await _Exchange(request, b"", max_bytes=None).run(connect, timeout)
 
 
 class _Exchange(asyncio.Protocol):
     """Sends one request and collects its response."""
 
-    def __init__(self, request: h11.Request, body: bytes) -> None:
+    def __init__(self, request: h11.Request, body: bytes, max_bytes: int | None) -> None:
+        self._max_bytes = max_bytes
         self._events = (request, h11.Data(data=body), h11.EndOfMessage())
         self._http = h11.Connection(h11.CLIENT)
         self.status = 0
         self.body = bytearray()
         self.error = ""
         self.done = asyncio.Event()
+
+    async def run(self, connect: Connect, timeout: float) -> tuple[int, str]:
+        try:
+            async with asyncio.timeout(timeout):
+                transport = await connect(self)
+                try:
+                    await self.done.wait()
+                finally:
+                    transport.abort()
+        except TimeoutError:
+            raise HttpError(f"no response within {timeout:g} s") from None
+        except (OSError, ValueError, OverflowError, h11.ProtocolError, ConfigurationError) as error:
+            raise HttpError(str(error)) from None
+        if self.error:
+            raise HttpError(self.error)
+        return self.status, self.body.decode(errors="replace")
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast(asyncio.Transport, transport).write(b"".join(self._http.send(event) or b"" for event in self._events))
@@ -95,8 +110,8 @@ class _Exchange(asyncio.Protocol):
                     self.status = event.status_code
                 elif isinstance(event, h11.Data):
                     self.body += event.data
-                    if len(self.body) > MAX_RESPONSE_BYTES:
-                        self._finish(f"the response exceeds {MAX_RESPONSE_BYTES:,} bytes")
+                    if self._max_bytes is not None and len(self.body) > self._max_bytes:
+                        self._finish(f"the response exceeds {self._max_bytes:,} bytes")
                 elif not isinstance(event, h11.InformationalResponse):
                     self._finish()
         except h11.RemoteProtocolError:

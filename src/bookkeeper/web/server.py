@@ -46,7 +46,7 @@ class AdminServer:
         """Start listening. Raises `OSError`, with the remedy in its message."""
         address = None if host in ("", "0.0.0.0") else host
         try:
-            self._listener = await self._runtime.network.listen(address, port, self._connected)
+            self._listener = await self._runtime.network.listen(address, port, self.new_protocol)
         except OSError as error:
             raise OSError(
                 error.errno,
@@ -63,7 +63,8 @@ class AdminServer:
             (starter or connection).close()
         await self._scope.close()
 
-    def _connected(self) -> asyncio.Protocol:
+    def new_protocol(self) -> asyncio.Protocol:
+        """Return the protocol that serves a new connection."""
         if len(self._connections) >= MOST_CONNECTIONS:
             return _Refused()
         connection = AdminConnection(self._routes.answer, self._spawn, self._ended)

@@ -21,7 +21,8 @@ from ...processes.cluster import LocalCluster
 from ...processes.spark_cluster import LocalSpark
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
-from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, log_warnings, print_line, print_notice
+from ..logs import log_warnings
+from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, print_notice
 from ..session import Stop, stoppable
 
 SMALL_FILES = {"journalPreAllocSizeMB": 2, "dbStorage_reservedSpaceMb": 2}

@@ -12,6 +12,7 @@ from ... import CheckedSegment, Maintained, Namespace, Orphans
 from ...processes.notification import notify_ready
 from ...runtime import Runtime
 from ...streams.internal import GRACE_SECONDS
+from ..logs import prepare_server_output
 from ..options import JsonOption, duration_option
 from ..output import (
     EXIT_ERROR,
@@ -112,6 +113,8 @@ def maintain(
     as_json: JsonOption = False,
 ) -> None:
     """Apply all streams' retention, compaction and merging, and clean up after dead writers and publishers."""
+    if every is not None:
+        prepare_server_output()
     target = at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
