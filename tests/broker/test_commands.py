@@ -36,7 +36,8 @@ def test_the_example_consumes_what_it_produced(tmp_path):
 
 def test_the_manual_lists_every_setting():
     page = (DOCS / "settings.md").read_text()
-    assert [name for name in BrokerConfiguration.model_fields if f"`{name.replace('_', '.')}`" not in page] == []
+    keys = [f"`broker.{name.replace('_', '.')}`" for name in BrokerConfiguration.model_fields]
+    assert [key for key in keys if key not in page] == []
 
 
 def test_a_broker_reads_its_settings_serves_metrics_and_stops_cleanly(cluster, tmp_path):

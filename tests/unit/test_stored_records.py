@@ -126,6 +126,7 @@ async def test_health(driver):
         b'"failed_journals": ["j"], "without_inodes": ["i"], "certificates": {"c": 2}, "unrestored_count": 3, '
         b'"unrestored": [4], "damaged_count": 5, "damaged": [6], "changed_settings": {"k": "x"}, "read_only_by": "op"}'
     )
+    assert b', "ignored_security": ["k"]' in health.Health(ignored_security=["k"]).encode()
     await driver.tree.make(directory := f"{await cluster_directory(driver)}/sessions")
     await driver.tree.create(f"{directory}/new+1", report.encode())
     await driver.tree.create(f"{directory}/old+2", b'{"v": 1, "stalled": ["s"]}')

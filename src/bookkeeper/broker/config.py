@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from ..config import StringList
 from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
+from ..settings.security import BROKER_PREFIX, intended_key
 from ..streams.internal import MAX_REPLICAS
 from .principals import MappingRules
 
@@ -33,6 +34,14 @@ MAX_INT = (1 << 31) - 1
 
 _LISTENER = re.compile(r"(\w+)://(\[[0-9a-fA-F:.]+\]|[\w.-]*):([0-9]{1,5})")
 _SECURITY_KEY = re.compile(r"ssl|sasl|authorizer|principal|super\.users|acl|security")
+
+
+def _hint(key: str, known: list[str]) -> str:
+    """Suggest the right spelling or place for an unknown key."""
+    right = next(iter(difflib.get_close_matches(key, known, 1, 0.85)), None)
+    if right is None and (right := intended_key(key, 0.85)) and not right.startswith(BROKER_PREFIX):
+        return f"; {right} belongs in the file of --conf, without a prefix"
+    return f"; did you mean {right.removeprefix(BROKER_PREFIX)}?" if right else ""
 
 
 class Listener(NamedTuple):
@@ -170,7 +179,7 @@ class BrokerConfiguration(BaseModel):
         """
         known = [name.replace("_", ".") for name in cls.model_fields]
         for key in values.keys() - {*known, "ssl.keystore.type", "ssl.truststore.type"}:  # the type is detected
-            hint = "".join(f"; did you mean {near}?" for near in difflib.get_close_matches(key, known, 1, 0.85))
+            hint = _hint(key, known)
             if _SECURITY_KEY.search(key):
                 raise ConfigurationError(f"the security setting {key} is not supported: remove it{hint}")
             log.warning("unknown broker setting %s is ignored%s", key, hint)

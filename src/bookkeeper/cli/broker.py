@@ -16,7 +16,7 @@ from ..errors import ConfigurationError
 from ..processes import notification
 from ..properties import Properties, read_text
 from ..runtime import Runtime
-from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
 from .output import EXIT_ERROR, EXIT_USAGE, failing_on, print_line, print_ready
 from .session import stoppable
 from .stream.common import NamespaceOptions
@@ -50,6 +50,7 @@ def broker(
     SIGTERM, SIGHUP and Ctrl-C hand its partitions over and stop it. A second signal stops it at once.
     """
     log_to_stderr(log_level, log_format)
+    log_ignored_security(where.cluster.sources.ignored_security())
     with failing_on(ConfigurationError):
         config = _settings(properties, override or [], port)
 

@@ -38,7 +38,8 @@ def check(
 ) -> None:
     """Show effective settings and their sources, the engine on disk, and whether going back to Java is safe.
 
-    Changes nothing and does not contact the cluster. Exits with 1 if the bookie would not start.
+    Changes nothing and does not contact the cluster. Exits with 1 if the bookie would not start, or if a security
+    setting has no effect.
     """
     loading = Report()
     with loading.step():
@@ -49,11 +50,12 @@ def check(
     report: Report = execute(lambda runtime: examine(runtime, sources, defaults=defaults))
     report.warnings += loading.warnings
     safe = report.has_data and not report.errors and not report.java_obstacles
+    valid = not (report.errors or report.ignored_security)
     if as_json:
-        print_json({**asdict(report), "valid": not report.errors, "safe_for_java": safe})
+        print_json({**asdict(report), "valid": valid, "safe_for_java": safe})
     else:
         _print(report)
-    if report.errors or (java and not safe):
+    if not valid or (java and not safe):
         raise typer.Exit(EXIT_ERROR)
 
 
@@ -72,9 +74,10 @@ def _print(report: Report) -> None:
     lines = [f"{name}: {value}" for name, value in facts.items() if value]
     for line in (*lines, *(f"warning: {text}" for text in report.warnings)):
         print_line(line)
-    for text in report.errors:
+    for text in (*report.ignored_security, *report.errors):
         print_error(text)
-    lines = ["The bookie would not start." if report.errors else "The settings are valid."]
+    verdict = "Some security settings have no effect." if report.ignored_security else "The settings are valid."
+    lines = ["The bookie would not start." if report.errors else verdict]
     if report.java_obstacles:
         lines += ["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]
     elif not report.errors and not report.has_data:

@@ -13,7 +13,7 @@ from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..streams.internal import parse_namespace
 from . import output
-from .logs import log_warnings
+from .logs import log_ignored_security, log_warnings
 from .options import duration_option
 from .session import check_address, stoppable
 from .settings import ClusterOptions
@@ -48,6 +48,7 @@ def console(
     uri = cluster.address()
     cluster.client_settings()
     config = cluster.settings()
+    log_ignored_security(cluster.sources.ignored_security())
     options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval)
 
     async def main(runtime: Runtime) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -12,14 +14,15 @@ from ..bookie.bookie import ExitCode
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..node.directory import NodeDirectory
-from ..node.plan import BROKER_PREFIX, NodeOptions, make_plan
+from ..node.plan import NodeOptions, make_plan
 from ..node.running import run_node
 from ..processes.instances import MAX_INSTANCES
 from ..properties import Definition
 from ..runtime import Runtime
 from ..settings.compatibility import likely_mistakes
+from ..settings.security import BROKER_PREFIX, ignored_security_settings
 from ..version import missing_for_bookies
-from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
 from .options import DEFAULT_NAMESPACE, NamespaceOption, duration_option
 from .output import fail, failing_on, text_of
 from .server import run_server
@@ -76,13 +79,12 @@ def node(
     """
     log_to_stderr(log_level, log_format)
     with failing_on(ConfigurationError, ExitCode.INVALID_CONF):
-        settings = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
+        settings, ignored = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
         status = _host_and_port("--status-address", status_address)
         web = _host_and_port("--console-address", console_address)
     logs = ("--log-level", log_level.value, "--log-format", log_format.value)
-    options = NodeOptions(
-        settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval, logs, hang_timeout
-    )
+    options = NodeOptions(settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval)
+    options = replace(options, log_arguments=logs, hang_seconds=hang_timeout, ignored_security=ignored)
     raise typer.Exit(int(run_server(lambda runtime: _run(runtime, directory, options))))
 
 
@@ -107,8 +109,13 @@ async def _run(runtime: Runtime, path: Path, options: NodeOptions) -> int:
         fail(text_of(error), ExitCode.SERVER_EXCEPTION)
 
 
-def _settings(conf: Path | None, overrides: list[str], options: dict[str, str | None]) -> dict[str, str]:
-    """Return the user's settings as text. Options override `--set`, which overrides variables and the file."""
+def _settings(
+    conf: Path | None, overrides: list[str], options: dict[str, str | None]
+) -> tuple[dict[str, str], list[str]]:
+    """Return the user's settings as text, and a message for each security setting that has no effect.
+
+    Options override `--set`, which overrides variables and the file.
+    """
     sources, given = Sources(conf, ExitCode.INVALID_CONF), {}
     for text in overrides:
         key, equals, value = text.partition("=")
@@ -121,11 +128,12 @@ def _settings(conf: Path | None, overrides: list[str], options: dict[str, str | 
     for warning in likely_mistakes(sources):
         log.warning("%s", warning)
     properties = sources.properties.overridden({key: Definition(given[key], "command line") for key in given})
+    log_ignored_security(ignored := ignored_security_settings(properties, os.environ))
     for_broker = {key: properties.value(key) for key in properties.definitions if key.startswith(BROKER_PREFIX)}
     properties.referenced |= for_broker.keys()  # so that they are not reported as unknown
     ServerConfiguration.from_properties(properties, {}, str(sources.path or "command line"))
     known = {*ServerConfiguration.known_keys(), "journalDirectory"}
-    return {key: properties.value(key) for key in properties.definitions if key in known} | for_broker
+    return {key: properties.value(key) for key in properties.definitions if key in known} | for_broker, ignored
 
 
 def _host_and_port(option: str, text: str) -> tuple[str, int]:

@@ -18,6 +18,7 @@ from ..broker import BrokerConfiguration
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings
 from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
 from ..settings.descriptions import descriptions
+from ..settings.security import BROKER_PREFIX
 from ..spark.option_table import reference_page
 from .app import COMMANDS
 from .examples import EXAMPLES
@@ -47,7 +48,7 @@ SETTINGS_INTRO = """# Settings
 
 Generated from the source by `make docs`. The keys are those of Apache BookKeeper's `bk_server.conf`, and for the
 [broker](#broker) those of Kafka's `server.properties`. Lists are comma-separated. An unknown key causes a warning, or
-an error if it concerns the broker's security.
+[an error if it concerns security](configuration.md#ignored-security-settings).
 
 ## Sources
 
@@ -161,23 +162,25 @@ def settings_page() -> str:
             *_tables("Bookies and clients", StoreSettings),
             *_tables("Bookie", ServerConfiguration),
             *_tables("Client", ClientConfiguration),
-            *_tables("Broker", BrokerConfiguration),
+            *_tables("Broker", BrokerConfiguration, BROKER_PREFIX),
             f"\n## Ignored Java settings\n\nThese keys have no effect, and only `extraServerComponents` "
             f"causes a warning: {ignored}.\n",
         ]
     )
 
 
-def _tables(title: str, kind: type[BaseModel]) -> Iterator[str]:
+def _tables(title: str, kind: type[BaseModel], prefix: str = "") -> Iterator[str]:
     """Render a Markdown table for each group of settings. A comment in the settings class starts a group."""
     headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
     marks = dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
     for number, (key, text) in enumerate(descriptions(kind).items()):
         if number == 0 or key in headings:
             yield f"\n## {title}: {headings[key]}\n" if key in headings else f"\n## {title}\n"
+            if prefix:
+                yield f"A node takes these keys as shown. For a separate `bookkeeper broker`, omit `{prefix}`.\n"
             yield "| Setting | Default | Description |\n|---|---|---|"
         field = kind.model_fields[key]
-        yield f"| `{field.alias or key}` | {_field_default(field)} | {marks.get(key, '')}{_cell(text)} |"
+        yield f"| `{prefix}{field.alias or key}` | {_field_default(field)} | {marks.get(key, '')}{_cell(text)} |"
 
 
 def _field_default(field: FieldInfo) -> str:

@@ -8,7 +8,7 @@ import faulthandler
 import logging
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Annotated, Any, NoReturn
@@ -29,7 +29,15 @@ from ..settings.startup import check_clients
 from ..types import BookieId
 from ..version import missing_for_bookies
 from . import directory_lock
-from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
+from .logs import (
+    LogFormat,
+    LogFormatOption,
+    LogLevel,
+    LogLevelOption,
+    VerboseOption,
+    log_ignored_security,
+    log_to_stderr,
+)
 from .options import java_option
 from .output import execute, fail, failing_on, print_notice, print_ready, text_of
 from .settings import ConfOption, Sources
@@ -123,7 +131,7 @@ def bookie(
         sources.require_one_bookie()
         check_data_is_not_elsewhere(sources, config, overrides)
     if instances is None:
-        raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config))))
+        raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config, sources.ignored_security()))))
     command = ["bookie", *(("--conf", str(conf)) if conf else ()), "--log-level", level, "--log-format", log_format]
     _run_instances(command, config, instances, overrides)
 
@@ -176,6 +184,7 @@ def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
     config = sources.load(**overrides)
     for warning in (*likely_mistakes(sources), *differences_from_java(sources)):
         log.warning("%s", warning)
+    log_ignored_security(sources.ignored_security())
     with _invalid_settings():
         parse_service_uri(configured_service_uri(config))
     return config
@@ -205,7 +214,7 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
             await working
 
 
-async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
+async def _serve(runtime: Runtime, config: ServerConfiguration, ignored_security: Sequence[str] = ()) -> ExitCode:
     with _invalid_settings():
         await check_clients(runtime, config)
     if config.allocatorPoolingPolicy == "PooledDirect":  # reuse the large buffers of batches and responses
@@ -215,6 +224,7 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
     _listen_to_signals(stop)
     try:
         while True:
+            server.ignored_security = list(ignored_security)
             async with _http_server(runtime, config, server) as on_autorecovery:
                 code = await _run(runtime, server, config, on_autorecovery, stop)
             if stop.is_set() or not server.restartable:

@@ -104,6 +104,8 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     async with connect_admin(plan.uri, config=plan.config, metadata_only=True, runtime=runtime) as admin:
         members = set(await admin.bookies.ids())
         running = {*await admin.bookies.ids(BookieState.WRITABLE), *await admin.bookies.ids(BookieState.READ_ONLY)}
+    if not members and not plan.has_data:
+        _refuse_ignored_security(plan)
     ports = itertools.count(plan.config.bookiePort)
     known = list(itertools.takewhile(members.__contains__, (f"{address}:{port}" for port in ports)))
     if taken := [bookie for bookie in known if bookie in running]:
@@ -117,6 +119,12 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
             f"the cluster has stored data on {', '.join(known)}, but {plan.directory.path} has none: mount its disk, "
             f"or correct --dir or --address. If the data is lost, pass --refill{count}"
         )
+
+
+def _refuse_ignored_security(plan: Plan) -> None:
+    """Keep a new cluster from starting less secure than its settings say. An existing one must keep starting."""
+    if ignored := plan.options.ignored_security:
+        raise ConfigurationError(f"a new cluster does not start with ignored security settings: {'; '.join(ignored)}")
 
 
 class _NoClusterError(Exception):
@@ -134,6 +142,7 @@ async def _join(runtime: Runtime, plan: Plan, expected: str | None) -> str:
     async with connect_admin(plan.uri, config=plan.config, metadata_only=True, runtime=runtime) as admin:
         found = await admin.cluster.identity()
         if not found.exists and may_create:
+            _refuse_ignored_security(plan)
             try:
                 found = await admin.cluster.create()
                 log.info("created %s", found)

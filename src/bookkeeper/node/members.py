@@ -50,7 +50,8 @@ class Members:
         return members
 
     def _write(self, name: str, own: Mapping[str, str]) -> str:
-        return self._plan.directory.write_settings(name, {"machineId": self._address, **self._plan.shared, **own})
+        settings = {"machineId": self._address, **self._plan.shared, **own}
+        return self._plan.directory.write_settings(name, settings, self._plan.options.ignored_security)
 
     def _client(self, name: str, ready_line: str, *command: str) -> Member:
         return Member(name, Child(name, [*command, "--conf", self._conf], self._environment, re.compile(ready_line)))

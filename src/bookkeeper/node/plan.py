@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,10 +21,10 @@ from ..processes.hangs import HANG_SECONDS
 from ..processes.instances import MAX_INSTANCES, check_directories, instances_of
 from ..runtime import Files, Runtime, cgroup
 from ..settings.compatibility import has_cookie
+from ..settings.security import BROKER_PREFIX
 from . import defaults
 from .directory import NodeDirectory, NodeRecord
 
-BROKER_PREFIX = "broker."
 AUTORECOVERY_OFFSET, BROKER_OFFSET, BOOKIES_OFFSET = 1, 2, 3
 """The distances of the processes' own HTTP ports from the node's status port."""
 
@@ -48,6 +48,8 @@ class NodeOptions:
     backup_seconds: float = DEFAULT_INTERVAL_SECONDS
     log_arguments: tuple[str, ...] = ()
     hang_seconds: float = HANG_SECONDS
+    ignored_security: Sequence[str] = ()
+    """A message for each security setting that has no effect."""
 
 
 @dataclass(frozen=True)

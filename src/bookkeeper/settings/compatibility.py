@@ -13,7 +13,8 @@ from pathlib import Path
 from ..bookie.file_names import CURRENT, VERSION_FILE
 from ..config import ServerConfiguration, is_secret
 from ..errors import ConfigurationError
-from ..properties import DIRECTORY_KEYS, LIST_KEYS, escape
+from ..properties import DIRECTORY_KEYS, LIST_KEYS, Definition, escape
+from .security import BROKER_PREFIX
 from .sources import SettingsSources
 
 _PATH_KEYS = (*DIRECTORY_KEYS, "journalDirectory")
@@ -92,13 +93,18 @@ def differences_from_java(sources: SettingsSources) -> Iterator[str]:
                 yield f"{place}: Java takes the empty item for a directory; remove the extra comma"
 
 
+def _repetition(key: str, definitions: list[Definition]) -> Iterator[str]:
+    if key not in LIST_KEYS and len({definition.text for definition in definitions}) > 1:
+        yield f"{definitions[-1].origin}: {key} is repeated; the first value counts ({definitions[0].origin})"
+
+
 def likely_mistakes(sources: SettingsSources) -> Iterator[str]:
     """Yield a warning for each setting that is valid but probably unintended."""
     properties, values = sources.properties, sources.values
+    for key in (key for key in values if key.startswith(BROKER_PREFIX)):
+        yield from _repetition(key, properties.definitions[key])
     for key in dict.fromkeys((*ServerConfiguration.known_keys(), "journalDirectory")):
-        definitions = properties.definitions.get(key, [])
-        if key not in LIST_KEYS and len({definition.text for definition in definitions}) > 1:
-            yield f"{definitions[-1].origin}: {key} is repeated; the first value counts ({definitions[0].origin})"
+        yield from _repetition(key, properties.definitions.get(key, []))
         value = values.get(key, "")
         if not is_secret(key) and (value.startswith(("'", '"')) or " #" in value or "\t#" in value):
             yield f"{properties.origin(key)}: {key}: quotes and trailing comments are part of the value {value!r}"

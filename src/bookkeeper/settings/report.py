@@ -29,6 +29,7 @@ from ..security.settings import BookieSecurity
 from ..types import BookieId
 from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
 from .descriptions import descriptions
+from .security import BROKER_PREFIX
 from .sources import SettingsSources
 from .startup import check_clients
 
@@ -55,6 +56,8 @@ class Report:
     """Java settings that have no effect here."""
     ignored_by_java: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
+    ignored_security: list[str] = field(default_factory=list)
+    """Security settings without effect. They fail the check, although the bookie would start."""
     warnings: list[str] = field(default_factory=list)
     java_obstacles: list[str] = field(default_factory=list)
 
@@ -77,6 +80,7 @@ class Report:
 async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool) -> Report:
     """Run a bookie's startup checks and return a report. With `defaults`, it also lists unchanged settings."""
     report = Report(warnings=list(likely_mistakes(sources)), java_obstacles=list(differences_from_java(sources)))
+    _check_keys(sources, report)
     with report.step():
         config = sources.resolve()
         report.settings = _values(sources, config, defaults=defaults)
@@ -116,6 +120,14 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
         open_driver(configured_service_uri(config), runtime, config)  # checks the address and the extra; no connection
         _compare_with_java(sources, config, report)
     return report
+
+
+def _check_keys(sources: SettingsSources, report: Report) -> None:
+    """Find ignored security settings. The file may be meant for a node, so it may have keys for the broker."""
+    report.ignored_security = sources.ignored_security(for_node=True)
+    if for_broker := [key for key in sources.values if key.startswith(BROKER_PREFIX)]:
+        sources.properties.referenced.update(for_broker)  # so that they are not reported as unknown
+        report.warnings.append(f"only a node reads {', '.join(for_broker)}, and checks the values when it starts")
 
 
 def _values(sources: SettingsSources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:

@@ -9,9 +9,13 @@ from typing import Any
 from ..config import BOOKIE_KEYS, ServerConfiguration
 from ..errors import ConfigurationError
 from ..properties import Properties, read_text
+from .security import ignored_security_settings
 
 NODE_HEADER = "# Written at every start of the node. To change a setting, use its --conf or --set."
 """The first line of the settings files in a node's directory."""
+
+NODE_IGNORED = "# Security: "
+"""Starts a comment in those files, which reports an ignored security setting to the node's bookies and to tools."""
 
 _NOT_OF_A_BOOKIE = ("node.conf", "autorecovery.conf")
 
@@ -38,6 +42,12 @@ class SettingsSources:
     def is_of_node(self) -> bool:
         """Whether a node has written the settings file."""
         return self.text.startswith(NODE_HEADER)
+
+    def ignored_security(self, *, for_node: bool = False) -> list[str]:
+        """Describe the security settings without effect. A file that a node has written lists the node's own."""
+        if self.is_of_node:
+            return [line.removeprefix(NODE_IGNORED) for line in self.text.splitlines() if line.startswith(NODE_IGNORED)]
+        return ignored_security_settings(self.properties, os.environ, of_node=for_node)
 
     def require_one_bookie(self) -> None:
         """Raise `ConfigurationError` for a file of a node that does not describe one of its bookies."""

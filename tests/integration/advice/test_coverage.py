@@ -19,6 +19,7 @@ WITHOUT_COMMAND = {
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing",
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
+    "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "few-machines", "too-few-machines",
     "consumer-past-end",  # names Kafka's tool; tests/broker/test_operations.py resets such a group
 }  # fmt: skip

@@ -129,3 +129,11 @@ def test_an_optional_include_with_an_inaccessible_working_directory(monkeypatch)
     monkeypatch.setattr(os, "stat", stat)
     assert check(DB + "include=j/more.conf").exit_code == 0
     assert "cannot read security.conf" in check(DB + "includeoptional=security.conf").stderr
+
+
+def test_an_ignored_security_setting_fails_the_check():
+    result = check(DB + "tlsRequierd=true")
+    assert (result.exit_code, "write tlsRequired (bk.conf, line 2)" in result.stderr) == (1, True)
+    assert not json.loads(check(DB + "ssl.client.auth=required", "--json").stdout)["valid"]
+    result = check(DB + "broker.ssl.client.auth=required")
+    assert (result.exit_code, "unknown setting" in result.output) == (0, False)

@@ -32,7 +32,7 @@ def started(monkeypatch):
     """The settings of the bookies that would have started."""
     configs = []
 
-    async def serve(runtime, config):
+    async def serve(runtime, config, _ignored_security):
         configs.append(config)
         return 0
 

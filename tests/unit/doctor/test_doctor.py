@@ -141,6 +141,7 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "old-files": (replace(SOUND, health={A: Health(old_files={"/d1": ["/d1/before-failure-1"]})}), Severity.WARNING),
     "disk-waiting": (replace(SOUND, waiting={D: {"/d1": "it holds about 9 MB"}}), Severity.WARNING),
     "journal-failed": (replace(SOUND, health={A: Health(failed_journals=["/journal"])}), Severity.DANGER),
+    "security-settings-ignored": (replace(SOUND, health={A: Health(ignored_security=["k"])}), Severity.WARNING),
     "settings-changed": (replace(SOUND, health={A: Health(changed_settings={"gcWaitTime": "1"})}), Severity.NOTE),
     "out-of-inodes": (replace(SOUND, health={A: Health(without_inodes=["/data"])}), Severity.WARNING),
     "certificate-expiry": (replace(SOUND, health={A: Health(certificates={"a.pem": 113 * DAY_MS})}), Severity.WARNING),

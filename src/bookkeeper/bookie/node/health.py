@@ -41,6 +41,8 @@ class Health:
     """The settings whose values were changed at run time."""
     read_only_by: str = ""
     """Who made the bookie read-only on purpose: "setting", "operator" or nobody."""
+    ignored_security: list[str] | None = None
+    """Describes each security setting of the bookie or its node that has no effect (`settings.security`)."""
 
     @property
     def unread(self) -> list[str]:

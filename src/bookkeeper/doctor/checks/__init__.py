@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, disks, ledgers, machines, members, repair
+from . import backups, bookies, disks, ledgers, machines, members, repair, settings
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
@@ -24,6 +24,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     disks.journal_failed,
     bookies.silent_bookies,
     bookies.handshake_failed,
+    settings.ignored_security,
     bookies.certificate_expiry,
     bookies.too_few_bookies,
     machines.too_few_machines,
