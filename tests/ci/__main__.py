@@ -185,9 +185,8 @@ def main():
     if passed:
         shutil.rmtree(scratch, ignore_errors=True)
     print("CI passed" if passed else f"CI failed; the logs and files of the long tests are in {scratch}")
-    print(
-        f"{total['passed']} passed, {total.total() - total['passed'] - total['skipped']} failed, {total['skipped']} skipped"
-    )
+    failed = total.total() - total["passed"] - total["skipped"]
+    print(f"{total['passed']} passed, {failed} failed, {total['skipped']} skipped")
     return 0 if passed else 1
 
 
