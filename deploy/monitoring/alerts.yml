@@ -217,7 +217,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The broker {{ $labels.instance }} is running but not registered"
-          description: "It serves nothing until it reaches the metadata store. See its log."
+          description: "It serves nothing until it reaches the metadata store and the bookies. See its log."
 
       - alert: BookKeeperPartitionsOffline
         expr: max by (job) (broker_cluster_offline_partitions) > 0

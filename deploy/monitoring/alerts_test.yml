@@ -375,7 +375,7 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper, instance: k1}
             exp_annotations:
               summary: "The broker k1 is running but not registered"
-              description: "It serves nothing until it reaches the metadata store. See its log."
+              description: "It serves nothing until it reaches the metadata store and the bookies. See its log."
 
   - interval: 1m
     input_series:

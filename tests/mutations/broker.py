@@ -1,6 +1,7 @@
 """Mutations of the Kafka-protocol broker."""
 
-from bookkeeper.broker import appender, coordinator, partition, producers
+from bookkeeper.broker import appender, cluster, coordinator, epochs, partition, producers, retries
+from bookkeeper.broker.errors import Code
 
 from .registry import mutation, returning
 from .searches import Seeds
@@ -34,3 +35,24 @@ def offsets_beyond_the_end_are_out_of_range(monkeypatch):
 def commits_are_not_stored(monkeypatch):
     queue = coordinator.Coordinator._queue
     monkeypatch.setattr(coordinator.Coordinator, "_queue", lambda self, records: queue(self, [b"\1\0"]))
+
+
+@mutation(BROKER)
+def forgotten_producers_continue_with_any_batch(monkeypatch):
+    check = producers.ProducerTable.stored_records
+    monkeypatch.setattr(producers.ProducerTable, "stored_records", lambda self, *batch: check(self, *batch[:4], True))
+
+
+@mutation(BROKER)
+def an_unknown_topic_is_no_retriable_failure(monkeypatch):
+    monkeypatch.setattr(retries, "RETRIABLE", retries.RETRIABLE - {Code.UNKNOWN_TOPIC_OR_PARTITION})
+
+
+@mutation(BROKER)
+def leaders_change_within_an_epoch(monkeypatch):
+    monkeypatch.setattr(epochs.LeaderEpoch, "next_assignment", returning([]))
+
+
+@mutation(BROKER)
+def a_broker_without_bookies_keeps_its_partitions(monkeypatch):
+    monkeypatch.setattr(cluster.Cluster, "set_aside", lambda self, aside: None)

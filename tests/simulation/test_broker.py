@@ -57,7 +57,7 @@ def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch)
     monkeypatch.setattr(BrokerWorkload, "disturb", tear_batches)
     assert sum(check_seed(seed, OPTIONS).counts["torn batches"] for seed in range(5))
     monkeypatch.setattr(producers.ProducerTable, "add", all_stored)
-    with pytest.raises(AssertionError, match=r"is not there|in place of"):
+    with pytest.raises(AssertionError, match=r"is not there|is stored after|not stored"):
         [check_seed(seed, OPTIONS) for seed in range(5)]
 
 

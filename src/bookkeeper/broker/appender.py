@@ -118,7 +118,7 @@ class Appender:
             stored, offset = 0, -1
             if batch.producer_id >= 0:
                 identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
-                stored, offset = self._accepted.stored_records(*identity)
+                stored, offset = self._accepted.stored_records(*identity, batch.is_oldest)
         except KafkaError as error:
             if error.error_code is Code.DUPLICATE_SEQUENCE_NUMBER:
                 self._when_durable(done, error)

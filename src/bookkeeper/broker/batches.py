@@ -56,6 +56,8 @@ class ProducedBatch(NamedTuple):
     """Negative unless the producer is idempotent."""
     producer_epoch: int
     sequence: int
+    is_oldest: bool = False
+    """Whether its producer is known to have no earlier batch outstanding."""
 
     @property
     def size(self) -> int:
@@ -115,12 +117,12 @@ class Decompressor:
         )
 
 
-def producer_of(data: bytes) -> tuple[int, int]:
-    """Return the producer id and sequence number of a batch that was not validated, or -1 for both if it has none."""
+def producer_of(data: bytes) -> tuple[int, int, int]:
+    """Return the producer id, epoch and sequence number of a batch that was not validated, or -1 if it has none."""
     if len(data) < HEADER_SIZE or data[PREFIX.size] != MAGIC:
-        return -1, -1
-    *_, producer_id, _, sequence, _ = _FIELDS.unpack_from(data, _FIELDS_AT)
-    return producer_id, sequence
+        return -1, -1, -1
+    *_, producer_id, epoch, sequence, _ = _FIELDS.unpack_from(data, _FIELDS_AT)
+    return producer_id, epoch, sequence
 
 
 def parse_batch(

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from itertools import chain, count
 from typing import NamedTuple
@@ -19,7 +20,7 @@ from typing import NamedTuple
 from .. import Namespace
 from ..errors import BookKeeperError, MetadataError, RecordChanged, StreamMetadataError
 from ..metadata.id_blocks import LAST_INITIAL_BLOCK
-from ..metadata.tree import EphemeralNode
+from ..metadata.tree import EphemeralNode, Operation
 from ..record_format import RecordFormat
 from ..runtime import TaskScope, guarded
 from ..runtime.tasks import first_completed
@@ -28,6 +29,7 @@ from ..streams.internal import (
     DIRECTORY,
     LEVEL,
     MAX_ATTEMPTS,
+    NO_LEADER,
     Endpoint,
     Node,
     Rows,
@@ -40,7 +42,7 @@ from ..streams.internal import (
     read_brokers,
 )
 from .assignment import assign
-from .epochs import LeaderEpoch
+from .epochs import LeaderEpoch, first_assignment_epoch
 from .errors import Code, KafkaError, StartConflictError
 
 log = logging.getLogger(__name__)
@@ -51,6 +53,12 @@ FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
 
 REMEMBERED_ADDRESSES = 2000
+
+RISING_EPOCHS_LEVEL = 3
+ABSENT_SECONDS = 3600.0
+"""How long a stopped broker, which may be of an older release, keeps such releases from being excluded."""
+
+STOP_MARK_SECONDS = 1.0
 
 PRODUCER_ID_BLOCK = 1000
 PRODUCER_ID_BLOCK_SECONDS = 1.0
@@ -90,6 +98,14 @@ class Cluster:
         """The topics' names by id."""
         self.lost_at: float | None = None
         """When this broker lost its registration, until it has a new one."""
+        self.aside = False
+        """Whether this broker stays unregistered, because it is cut off from the bookies."""
+        self.failed_over_at = -math.inf
+        """When the partitions of a broker that did not stop cleanly last got new leaders."""
+        self._departed: dict[int, Node] = {}
+        self._stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")
+        self._assignment_epoch = -1
+        """The assignment epoch that belongs to the leaders in `topics`."""
         self._level = LEVEL
         """The lowest feature level among the running brokers."""
         self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
@@ -119,6 +135,10 @@ class Cluster:
         )
 
     @property
+    def address(self) -> str:
+        return Node(-1, self._endpoints).address
+
+    @property
     def controller_id(self) -> int:
         return next(iter(self.brokers), -1)
 
@@ -129,21 +149,31 @@ class Cluster:
 
     @property
     def epoch(self) -> int:
-        """The leader epoch of all partitions."""
+        """The leader epoch of new records and commits."""
         return self.leader_epoch.value
+
+    @property
+    def epochs_rise(self) -> bool:
+        """Whether the announced epoch rises with every change of leader."""
+        return self._assignment_epoch >= 0 and self._level >= RISING_EPOCHS_LEVEL
 
     def announced_epoch(self, leader: int) -> int:
         """Return the leader epoch to report to clients for the partitions of the broker with node id `leader`. Return
-        -1 (unknown) if the metadata was restored from a backup and that broker runs release 0.2.0."""
-        node = self.brokers.get(leader)
-        return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
+        -1 (unknown) if that broker is of an older release, and would refuse the epoch."""
+        level = node.level if (node := self.brokers.get(leader)) else self._level
+        if self._assignment_epoch >= 0:
+            return self._assignment_epoch if level >= RISING_EPOCHS_LEVEL else -1
+        return -1 if self.epoch > LAST_INITIAL_BLOCK and not level else self.epoch
 
     def check_epoch(self, epoch: int) -> None:
-        """Raise `KafkaError` if a client's leader epoch differs from this broker's. An older epoch is accepted while
-        the cluster may still include brokers of release 0.2.0, which can report outdated epochs."""
-        if epoch > self.epoch:
+        """Raise `KafkaError` if a client's leader epoch is newer than this broker's, or predates a restore. The latter
+        is accepted beside brokers of release 0.2.0, which can report outdated epochs.
+
+        Other old epochs are accepted, because the epoch also rises when other partitions move.
+        """
+        if epoch > max(self.epoch, self._assignment_epoch):
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
-        if 0 <= epoch < self.epoch and self._level:
+        if 0 <= epoch < (first_assignment_epoch(self.epoch) if self.epochs_rise else self.epoch) and self._level:
             raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
     def leads(self, topic: Topic, partition: int) -> bool:
@@ -165,15 +195,28 @@ class Cluster:
             if self._refreshes_done >= needed:
                 return
             self._refreshes_started += 1
-            topics, brokers = await self.catalog.stored(), await read_brokers(self._namespace, self.brokers)
+            (topics, epoch), brokers = await self._read_leaders(), await read_brokers(self._namespace, self.brokers)
             if topics is not self.topics and any(topic.id not in self.names for topic in topics.values()):
                 await self.refresh_factors()  # their watch may lag behind
-            self._refreshes_done = self._refreshes_started
+            self._refreshes_done, self._assignment_epoch = self._refreshes_started, epoch
             if topics is not self.topics or brokers != self.brokers:
+                self._departed |= {node.id: node for node in self.brokers.values() if brokers.get(node.id) != node}
                 self.topics, self.brokers = topics, brokers
                 self.names = {topic.id: name for name, topic in topics.items()}
                 self._level = min((node.level for node in brokers.values()), default=LEVEL)
                 self._notify()
+
+    async def _read_leaders(self) -> tuple[Mapping[str, Topic], int]:
+        """Return the topics with their assignment epoch, which must be the same before and after they are read."""
+        topics, epoch = await self.catalog.stored(), self._assignment_epoch
+        if topics is self.topics and epoch == self.leader_epoch.assignment:
+            return topics, epoch
+        for _ in range(MAX_ATTEMPTS):
+            before, epoch = epoch, await self.leader_epoch.read_assignment()
+            if epoch == before:
+                return topics, epoch
+            topics = await self.catalog.stored()
+        raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
     async def refresh_factors(self) -> None:
         async with self._reading_factors:
@@ -217,9 +260,11 @@ class Cluster:
             "watching the topics": lambda: self._follow(self._tree.watch(self.catalog.path), self.refresh),
             "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory), self.refresh),
             "watching replication factors": lambda: self._follow(self._tree.watch(factors), self.refresh_factors),
-            "watching the leader epoch": self.leader_epoch.follow,
+            "watching the leader epoch": lambda: self.leader_epoch.follow(self.refresh),
             "storing the leader epoch": self.leader_epoch.publish,
             "assigning partitions": self._assign,
+            "excluding older brokers": self._exclude_older_brokers,
+            "watching for failovers": self._notice_failover,
             "finishing topic operations": self._finish_operations,
         }
         for what, step in steps.items():
@@ -229,7 +274,32 @@ class Cluster:
     async def stop(self) -> None:
         """Leave the cluster, so that the controller moves the partitions at once."""
         await self._tasks.close()
+        if self.active and len(self.brokers) > 1:
+            mark = {self.brokers[self.node_id].path.rpartition("/")[2]: self.node_id}
+
+            async def add_mark(stored: Rows) -> Rows:
+                return dict([*stored.items()][-len(self.brokers) :]) | mark
+
+            with suppress(BookKeeperError, TimeoutError):  # the others then take the stop for a failure
+                async with asyncio.timeout(STOP_MARK_SECONDS):
+                    await self._stops.update(add_mark)
         await self._leave()
+
+    def set_aside(self, aside: bool) -> None:
+        """Leave the cluster for now, or return to it."""
+        if aside != self.aside:
+            self.aside = aside
+            self._notify()
+
+    async def _notice_failover(self) -> None:
+        """Wait until a broker has left and all partitions have leaders again, and note it unless it stopped cleanly."""
+        await self._until(
+            lambda: bool(self._departed) and not any(t.offline(self.brokers) for t in self.topics.values())
+        )
+        stops = await self._stops.read()
+        departed, self._departed = self._departed.values(), {}
+        if any(node.id != self.node_id and node.path.rpartition("/")[2] not in stops for node in departed):
+            self.failed_over_at = self._namespace.context.runtime.now()
 
     async def _leave(self) -> None:
         registration, self._registration = self._registration, None
@@ -245,7 +315,7 @@ class Cluster:
         await self.refresh_factors()
         for _ in range(MAX_ATTEMPTS):
             await self.refresh()
-            self.node_id = (await self._node_ids.update(self._claim_id))[Node(-1, self._endpoints).address]
+            self.node_id = (await self._node_ids.update(self._claim_id))[self.address]
             data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls).encode()
             self._registration = await self._tree.create_ephemeral(
                 self._directory, lambda session: f"broker-{session:x}-", data
@@ -282,9 +352,10 @@ class Cluster:
 
     async def _keep_registered(self) -> None:
         if (registration := self._registration) is not None:
-            await first_completed([registration.lost.wait(), self._until(lambda: not self.active)])
+            await first_completed([registration.lost.wait(), self._until(lambda: self.aside or not self.active)])
             own = self.brokers.get(self.node_id)
-            log.warning("broker %d has lost its registration and serves nothing until it is back", self.node_id)
+            if not self.aside:
+                log.warning("broker %d has lost its registration and serves nothing until it is back", self.node_id)
             self.lost_at = self._namespace.context.runtime.now()
             await self._leave()
             if (
@@ -294,6 +365,7 @@ class Cluster:
             ):
                 log.error("another broker advertises %s: give each broker its own address", own.address)
                 await self._until(lambda: self.brokers.get(self.node_id) != own)
+        await self._until(lambda: not self.aside)
         await self._register()
         log.info("registered again as broker %d", self.node_id)
 
@@ -312,10 +384,34 @@ class Cluster:
             assigned = assign(topics, self.brokers) if self._is_controller() else {}
             return {name: topic for name, topic in assigned.items() if topic != topics[name]}
 
+        async def raise_epoch(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> list[Operation]:
+            moves[:] = _moves(old, new)
+            return await self.leader_epoch.next_assignment() if moves or len(self.brokers) > 1 else []
+
+        moves: list[str] = []
         await self._until(lambda: bool(changes(self.topics)))
         await self.refresh()
-        await self.catalog.update(changes)
+        await self.catalog.update(changes, along=raise_epoch)
         await self.refresh()
+        for each in moves:
+            log.info("leader epoch %d: %s", self.announced_epoch(self.node_id), each)
+
+    async def _exclude_older_brokers(self) -> None:
+        """Start the assignment epoch once no broker of an older release runs, or is expected back."""
+
+        def is_due() -> bool:
+            return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment_epoch < 0
+
+        await self._until(is_due)
+        known = set((await self._node_ids.read()).values())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ABSENT_SECONDS):
+                await self._until(lambda: not is_due() or known <= self.brokers.keys())
+        await self.refresh()
+        if is_due():
+            await self.leader_epoch.synchronise(count_assignments=True)
+            await self.refresh()
+            log.info("leader epochs rise with each change of leader, so brokers up to release 0.4.0 can no longer join")
 
     async def _finish_operations(self) -> None:
         def unfinished() -> list[tuple[str, str, TopicState]]:
@@ -330,6 +426,14 @@ class Cluster:
                 await self.catalog.finish(name)
             except BookKeeperError as error:
                 log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)
+
+
+def _moves(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> Iterator[str]:
+    """Describe the changes of leader in each topic, apart from first assignments."""
+    for name, topic in new.items():
+        pairs = enumerate(zip(old[name].leaders, topic.leaders, strict=True))
+        if moved := [f"{index} from broker {a} to {b}" for index, (a, b) in pairs if a not in (b, NO_LEADER)]:
+            yield f"{name} moves partition {', '.join(moved)}"
 
 
 class _Counter(NamedTuple):

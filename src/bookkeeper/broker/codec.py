@@ -1,7 +1,7 @@
 """Decodes and encodes Kafka's messages, given their layouts (`messages`). Compiled.
 
-A message is a dictionary. Tagged fields are skipped on input and omitted on output. Input is untrusted: every length is
-checked before it is used, and the work is linear in the size of the request.
+A message is a dictionary. Tagged fields are skipped on input, and written only if the message has them. Input is
+untrusted: every length is checked before it is used, and the work is linear in the size of the request.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ class Field:
         self.fields: list[Field] = []
         self.absent: dict[str, Any] = {}
         """The defaults of the fields that only other versions have."""
+        self.tagged: list[tuple[int, Field]] = []
+        """The optional fields with their tags, in ascending order."""
 
 
 @final
@@ -206,7 +208,20 @@ class Encoder:
         for field in layout.fields:
             self._field(field, message.get(field.name, field.default))
         if self._flexible:
+            self._tagged_fields(layout, message)
+
+    def _tagged_fields(self, layout: Field, message: dict[str, Any]) -> None:
+        if not layout.tagged:
             self.out.append(0)
+            return
+        present = [each for each in layout.tagged if each[1].name in message]
+        write_varint(self.out, len(present))
+        for tag, field in present:
+            inner = Encoder(b"", True)
+            inner._field(field, message[field.name])
+            write_varint(self.out, tag)
+            write_varint(self.out, len(inner.out))
+            self.out.write(inner.out.getvalue())
 
     def steps(self, layout: Field, message: dict[str, Any]) -> Iterator[None]:
         """Encode a struct, yielding after each nested struct so that other tasks can run."""
@@ -219,7 +234,7 @@ class Encoder:
             else:
                 self._field(field, value)
         if self._flexible:
-            self.out.append(0)
+            self._tagged_fields(layout, message)
         yield None
 
     def finish(self) -> list[bytes]:

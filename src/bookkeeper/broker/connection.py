@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -50,6 +51,9 @@ STALL_SECONDS = 30.0
 HOLD_SECONDS = 5.0
 """The timeout for transferring a request or response while its memory pool is exhausted."""
 
+LINGER_SECONDS = 0.5
+"""The time for a client to read its last responses, before a close that may reset the connection."""
+
 _HEADER = Struct(">ihh4s")
 """Size of the rest, API key, version and correlation id."""
 
@@ -57,6 +61,8 @@ _SIZE_BYTES = 4
 _PRODUCE, _API_VERSIONS = KEYS["Produce"], KEYS["ApiVersions"]
 _LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
 """APIs whose requests are cancelled when the client disconnects."""
+_RESUMABLE = {"ApiVersions", "SaslHandshake", "SaslAuthenticate", "Metadata", "InitProducerId", "Produce"}
+"""The APIs of a producer's connection, which can be closed without an error for the application."""
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
 Handler = Callable[[Request[Any]], Awaitable[Message]]
@@ -135,6 +141,9 @@ class Connection(asyncio.Protocol):
         self._reading = self._writable = True
         self._closing = self._processing = self._lost = self._polling = False
         self._opened_at = self._active_at = service.runtime.now()
+        self._informed_at = self._opened_at
+        """When the client connected or last requested metadata. Infinite unless it is a producer with acks."""
+        self._dismissed = False
         self._progress = (0, 0), self._opened_at
         """The bytes received and the bytes unsent at the last check, and when they last changed."""
 
@@ -213,6 +222,12 @@ class Connection(asyncio.Protocol):
             self._closing = True
             self._service.runtime.network.reset(self._transport)
 
+    def dismiss_if_outdated(self, time: float) -> None:
+        """Make a producer refresh metadata that it got before `time`, by closing its connection. No request starts
+        from now on, and the earlier ones get their responses, so a producer without idempotence repeats nothing."""
+        if self._informed_at < time and self._authenticated and not self._lost:
+            self._dismissed = True
+
     def _abort(self, reason: str, detail: str) -> None:
         self._note_rejection(reason, detail)
         self.abort()
@@ -233,7 +248,9 @@ class Connection(asyncio.Protocol):
         pressed = (self._unsent and not service.sending.free) or (
             receiving and self._reserved and not service.receiving.free
         )
-        if not (self._established and self._authenticated):
+        if self._dismissed and not (self._pending or sending) and now - self._active_at > LINGER_SECONDS:
+            self.close()
+        elif not (self._established and self._authenticated):
             if now - self._opened_at > STALL_SECONDS:
                 self._abort("authentication", "it did not authenticate in time")
         elif sending or receiving:
@@ -271,7 +288,7 @@ class Connection(asyncio.Protocol):
         finally:
             self._processing = False
         if self._lost:
-            if self._buffered < self._needed:
+            if self._buffered < self._needed or self._dismissed:
                 self.close()
         elif not self._closing and (reading := self._may_read()) != self._reading:
             assert self._transport is not None
@@ -304,7 +321,7 @@ class Connection(asyncio.Protocol):
 
     def _start_next(self) -> bool:
         busy = self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT
-        if busy or self._coding or not self._writable:
+        if busy or self._dismissed or self._coding or not self._writable:
             return False
         if self._bare_tokens and not self._authenticated:
             return self._next_token()
@@ -392,6 +409,10 @@ class Connection(asyncio.Protocol):
         self._active_at = now = self._service.runtime.now()
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
+        if api.name not in _RESUMABLE or body.get("acks") == 0:
+            self._informed_at = math.inf
+        elif api.name == "Metadata" and body["topics"]:
+            self._informed_at = max(self._informed_at, now)
         self._pending.append(pending := _Pending(api, correlation_id, now))
         request: Request[Any] = Request(
             body, version, client_id, self._host, self._listener.name, self._access, self._opened_at

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from .. import SegmentLimitError, StreamWriter
+from .. import SegmentLimitError, StreamPolicy, StreamWriter, WritePolicy
 from ..errors import BookKeeperError, NotEnoughBookiesError
 from ..runtime import TaskScope
 from ..runtime.tasks import first_completed
@@ -36,6 +36,7 @@ from ..streams.internal import (
 from .cluster import repeat
 from .errors import Code, KafkaError
 from .group import Group
+from .outages import Outage
 from .partition import UNWRITABLE_SECONDS, Shared, close_writer, writer_policy
 
 log = logging.getLogger(__name__)
@@ -47,6 +48,10 @@ SNAPSHOT_SEGMENTS = 16
 LOAD_WAIT_SECONDS = 2.0
 UNBOUNDED = 1 << 60
 """The writer's queue limit. The real bound is that each connection has at most one change in flight."""
+
+
+def _unbounded_policy(stored: StreamPolicy) -> WritePolicy:
+    return replace(writer_policy(stored), pending_bytes=UNBOUNDED)
 
 
 class Coordinator:
@@ -71,6 +76,7 @@ class Coordinator:
         self._first_segment: int | None = None
         self._clock_offset_ms = 0
         self._failed_at = -math.inf
+        self._writes, self._loads = Outage(self._runtime.now), Outage(self._runtime.now)
         self._tasks = TaskScope(self._runtime, f"coordinator {index}")
         self._tasks.spawn(repeat(f"coordinating the groups in {self._name}", self._run, 0.05), name="run")
 
@@ -85,6 +91,11 @@ class Coordinator:
     def is_unwritable(self) -> bool:
         """Whether the most recent write to the offsets topic failed, within the last `UNWRITABLE_SECONDS`."""
         return self._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
+
+    @property
+    def outage(self) -> str:
+        """The reason why its groups have been unable to commit for a while. Empty if they can."""
+        return self._writes.cause or self._loads.cause
 
     async def loaded(self) -> None:
         """Wait briefly until the groups are loaded from the offsets topic. Raises `KafkaError`."""
@@ -146,11 +157,14 @@ class Coordinator:
         """Apply a group change in memory, append it to the offsets topic, and return the future of that append."""
         apply_change(self.stored, change)
         self._latest = self._queue(encode_change(change))[-1]
+        self._writes.started()
         self._latest.add_done_callback(self._written)
         return self._latest
 
     def _written(self, write: asyncio.Future[DLSN]) -> None:
-        self._failed_at = self._runtime.now() if write.cancelled() or write.exception() else -math.inf
+        error = KafkaError(Code.NOT_COORDINATOR) if write.cancelled() else write.exception()
+        self._writes.ended(error)
+        self._failed_at = self._runtime.now() if error else -math.inf
 
     def _queue(self, records: list[bytes]) -> list[asyncio.Future[DLSN]]:
         self._bytes_to_snapshot -= sum(map(len, records))
@@ -175,11 +189,12 @@ class Coordinator:
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
             return
-        stream = await Stream.load(namespace.context, self._name)
-        lock = await stream.lock(LOCK_SECONDS)
-        writer = await stream.open_writer(lock, lambda stored: replace(writer_policy(stored), pending_bytes=UNBOUNDED))
+        writer = None
         try:
-            self.stored, size, self._first_segment = await replay(namespace, self._name)
+            with self._loads.request():
+                stream = await Stream.load(namespace.context, self._name)
+                writer = await stream.open_writer(await stream.lock(LOCK_SECONDS), _unbounded_policy)
+                self.stored, size, self._first_segment = await replay(namespace, self._name)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._read_clock()
             self._writer, self._latest = writer, None
@@ -193,7 +208,8 @@ class Coordinator:
             self._loaded.clear()
             for group in groups.values():
                 group.close(Code.NOT_COORDINATOR)
-            await close_writer(writer)
+            if writer is not None:
+                await close_writer(writer)
 
     async def _read_clock(self) -> bool:
         reading = await self._shared.namespace.context.ledgers.clock.read()
@@ -230,7 +246,7 @@ class Coordinator:
         await stream.truncate(DLSN(self._first_segment, 0, 0))
 
     async def _expire(self) -> None:
-        """Drop the offsets of deleted topics, and groups that have had no members and no commits for too long."""
+        """Drop the offsets of deleted topics and of topics that a group has left, and groups that are long unused."""
         if not await self._read_clock():
             return
         known = {
@@ -245,11 +261,20 @@ class Coordinator:
         for name, group in list(self.stored.items()):
             if void := [key for key, committed in group.offsets.items() if (key[0], committed.topic_id) in deleted]:
                 self.append(removal_change(name, void))
+            if name in self.groups and (left := self.groups[name].topics_left({each for each, _ in group.offsets})):
+                self._expire_offsets(name, left, oldest)
             latest = max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
             if name not in self.groups and (latest < oldest or not group.offsets):
                 if group.offsets:
                     log.info("deleting group %r, which has been unused for offsets.retention.minutes", name)
                 self.delete(name)
+
+    def _expire_offsets(self, name: str, topics: set[str], oldest: float) -> None:
+        offsets = self.stored[name].offsets
+        if old := [key for key, committed in offsets.items() if key[0] in topics and committed.time_ms < oldest]:
+            names = ", ".join(sorted({topic for topic, _ in old}))
+            log.info("deleting the expired offsets of group %r in %s, which it no longer consumes", name, names)
+            self.append(removal_change(name, old))
 
 
 class Coordinators:

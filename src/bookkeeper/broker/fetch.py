@@ -22,6 +22,7 @@ from .memory import Pool
 from .messages import Message, Request
 from .pacing import gather_paced, paced
 from .partition import Partition, Partitions, Shared
+from .redirects import Redirects
 from .stats import Traffic
 
 log = logging.getLogger(__name__)
@@ -54,9 +55,10 @@ P = TypeVar("P")
 class _Cursor:
     """The position, remaining size limit and collected batches of one partition in a Fetch request."""
 
-    __slots__ = ("batches", "capacity", "error", "gap", "index", "offset", "partition", "read")
+    __slots__ = ("batches", "capacity", "error", "gap", "index", "name", "offset", "partition", "read")
 
-    def __init__(self, wanted: wire.FetchPartition) -> None:
+    def __init__(self, name: str, wanted: wire.FetchPartition) -> None:
+        self.name = name
         self.index: int = wanted["partition"]
         self.offset: int = wanted["fetch_offset"]
         self.capacity: int = max(wanted["partition_max_bytes"], 1)
@@ -239,7 +241,8 @@ class _Fetch:
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry
         self._reserve(limit)
         try:
-            cursor.read = await partition.log.read(cursor.offset, self._options(partition, limit))
+            with partition.reads.request():
+                cursor.read = await partition.log.read(cursor.offset, self._options(partition, limit))
             self._reserve(sum(map(len, cursor.read[0])))
         finally:
             self._pool.release(ENTRY_BYTES)
@@ -267,6 +270,7 @@ class ConsumerApis:
         self._partitions = partitions
         self._pool = pool
         self._traffic = traffic
+        self._redirects = Redirects(shared.runtime, shared.cluster)
 
     async def fetch(self, request: Request[wire.FetchRequest]) -> Message:
         if request.body["session_id"] and request.body["session_epoch"] > 0:
@@ -278,11 +282,13 @@ class ConsumerApis:
         cursors = await paced(partial(self._cursor, request.access), partitions)
         seconds = min(max(request.body["max_wait_ms"], 0) / 1000, MAX_WAIT_SECONDS)
         await _Fetch(self._shared, self._pool, self._traffic, request).run(cursors, seconds)
-        return {"responses": await _group_by_topic(topics, await paced(partial(self._result, request.access), cursors))}
+        response = Message()
+        results = await paced(partial(self._result, request, response), cursors)
+        return response | {"responses": await _group_by_topic(topics, results)}
 
     def _cursor(self, access: Access, item: tuple[str | None, wire.FetchPartition]) -> _Cursor:
         name, wanted = item
-        cursor = _Cursor(wanted)
+        cursor = _Cursor(name or "", wanted)
         try:
             if name is None:
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID)
@@ -292,8 +298,8 @@ class ConsumerApis:
             cursor.error = error.with_traceback(None)
         return cursor
 
-    def _result(self, access: Access, cursor: _Cursor) -> Message:
-        partition, error = cursor.partition, cursor.error
+    def _result(self, request: Request[wire.FetchRequest], response: Message, cursor: _Cursor) -> Message:
+        partition, error, access = cursor.partition, cursor.error, request.access
         if partition is not None and (denial := access.denial(Operation.READ, TOPIC, partition.topic.name)):
             partition, error = None, denial  # revoked while the request waited
         if error is None and partition is not None and not partition.end_is_known:
@@ -302,7 +308,9 @@ class ConsumerApis:
             self._traffic.bytes_out[partition.topic.name] += sum(map(len, cursor.batches))
         elif error is not None:
             self._traffic.failed("Fetch", error)
-            return {"partition_index": cursor.index, "error_code": error.error_code, "high_watermark": -1}
+            result = {"partition_index": cursor.index, "error_code": error.error_code, "high_watermark": -1}
+            self._redirects.add(request, response, result, cursor.name, cursor.index)
+            return result
         assert partition is not None
         return {
             "partition_index": cursor.index,
@@ -378,8 +386,9 @@ class ConsumerApis:
                 request.access.check(Operation.DESCRIBE, TOPIC, name)
 
         async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
-            epoch, current, end = wanted["leader_epoch"], self._shared.cluster.epoch, await partition.latest()
-            if not 0 <= epoch <= current:
+            cluster, end = self._shared.cluster, await partition.highest_position()
+            epoch, current = wanted["leader_epoch"], cluster.epoch
+            if not 0 <= epoch <= max(current, cluster.announced_epoch(cluster.node_id)):
                 return {}
             diverges = await end_of_epoch(partition.log.stream.history, partition.log.segments, epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}

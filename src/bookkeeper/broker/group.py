@@ -116,6 +116,11 @@ class Group:
             topics |= found
         return topics
 
+    def topics_left(self, topics: set[str]) -> set[str]:
+        """Return those of the topics that no member consumes. As in Kafka, only a stable consumer group has any."""
+        subscribed = self.subscriptions() if self.state is GroupState.STABLE and self.members else None
+        return set() if subscribed is None else topics - subscribed
+
     # --- requests ---
 
     def join(self, request: JoinRequest) -> Response | Message:

@@ -55,6 +55,9 @@ from .epochs import LeaderEpoch
 from .memory import Pool
 from .read_ahead import ReadAhead
 
+MAX_HIDDEN_RECORDS = 1_000_000
+"""Bounds the search for the end of a segment that keeps growing."""
+
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
 CONCURRENT_SIZES = 16
@@ -353,15 +356,24 @@ class Log:
 
     async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
         """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
+        return (end := await self._unconfirmed_end(segment, offset)) is not None and offset <= end
+
+    async def end_with_hidden_records(self) -> int:
+        """Return the log's end, counting records beyond the last add confirmed. Another leader may have served them."""
+        if not self.segments or self.segments[-1].completed:
+            return self.end
+        return max(await self._unconfirmed_end(self.segments[-1], self.end + MAX_HIDDEN_RECORDS) or 0, self.end)
+
+    async def _unconfirmed_end(self, segment: SegmentMetadata, enough: int) -> int | None:
+        """Return the offset after an open segment's records above the high watermark, or None without any. Stops
+        reading at the offset `enough`."""
         number, entry = self._last_entry
-        ledger, entry = await self._open(segment), entry if number == segment.number else -1
+        ledger, entry, end = await self._open(segment), entry if number == segment.number else -1, None
         with suppress(NoSuchEntryError, NoSuchLedgerError):
-            while True:
+            while end is None or end < enough:
                 last = (await ledger.batch_read_unconfirmed(entry + 1, max_count=MAX_READ_ENTRIES))[-1]
-                if offset <= _offset_after(segment, last):
-                    return True
-                entry = last.entry_id
-        return False
+                entry, end = last.entry_id, _offset_after(segment, last)
+        return end
 
     # --- reading ---
 

@@ -196,4 +196,6 @@ def _field(definition: Mapping[str, Any], version: int) -> codec.Field:
                 field.fields.append(inner)
             else:
                 field.absent[inner.name] = inner.default
+        elif each["name"] in ("CurrentLeader", "NodeEndpoints") and _includes(each["versions"], version):
+            field.tagged.append((int(each["tag"]), _field(each, version)))
     return field

@@ -39,6 +39,7 @@ from .config import BrokerConfiguration
 from .errors import Code, KafkaError, kafka_error
 from .log import ArchiveCursors, Log
 from .memory import Pool, TailCache
+from .outages import Outage
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +113,9 @@ class Partition:
         self.waiters: dict[asyncio.Event, None] = {}
         """Set whenever the end of the log or the state of the partition changes."""
         self.used_at = self.opened_at = shared.runtime.now()
+        self.writes, self.reads = Outage(shared.runtime.now), Outage(shared.runtime.now)
+        self._recovery, self._recovering = Outage(shared.runtime.now), True
+        self._recovery.started()
         self.was_written = False
         """Whether a producer has sent it a batch."""
         self._writer_expected = False
@@ -161,6 +165,9 @@ class Partition:
             self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
         if self.appender is None and self.log.has_open_broker_segment:
             self._writer_wanted.set()
+        if self._recovering == self.end_is_known:
+            self._recovering = not self._recovering
+            (self._recovery.started if self._recovering else self._recovery.ended)()
         for waiter in self.waiters:
             waiter.set()
 
@@ -180,6 +187,11 @@ class Partition:
         """Whether the partition's writer recently failed or could not be opened, and no batch was stored since."""
         recent = self._shared.runtime.now() - self._failed_at < UNWRITABLE_SECONDS
         return recent and not (self.appender and self.appender.written[0])
+
+    @property
+    def outage(self) -> str:
+        """The reason why clients have been unable to use the partition for a while. Empty if they can."""
+        return self.writes.cause or self.reads.cause or ("" if self.end_is_known else self._recovery.cause)
 
     async def ready(self) -> None:
         """Wait until the end of the log is known. Raises `KafkaError`."""
@@ -356,6 +368,14 @@ class Partition:
         if self.appender is None and self.log.loaded:
             await self.log.refresh()
         await self.ready()
+        return self.log.end
+
+    async def highest_position(self) -> int:
+        """Return an offset that no consumer has passed. Consumers go back to it after a change of leader."""
+        await self.latest()
+        if (appender := self.appender) is None:
+            return await self.log.end_with_hidden_records()
+        await appender.writer.confirm_ownership()
         return self.log.end
 
     async def find_time(self, time_ms: int | None) -> tuple[int, int] | None:

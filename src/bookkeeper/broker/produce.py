@@ -17,38 +17,40 @@ from .memory import Pool
 from .messages import Message, Request
 from .pacing import ELEMENTS_PER_ITERATION
 from .partition import Partition, Partitions, Shared
-from .retries import ExpectedRetries
+from .redirects import Redirects
+from .retries import RETRIABLE, Attempt, ExpectedRetries
 from .stats import Traffic
 
 WORK_PER_ITERATION = 4 << 20
 BATCH_WORK, RECORD_WORK = 8192, 64
 """Work is counted in bytes. After `WORK_PER_ITERATION`, it yields to the event loop."""
 
+_UNWRITABLE = RETRIABLE | {Code.POLICY_VIOLATION}
+"""The errors of an append that are the partition's fault, not the batch's. The last is that of a sealed stream."""
+
 
 class _Produce:
     """A Produce request in flight. It responds once every partition has a result."""
 
-    __slots__ = ("access", "body", "failure", "outstanding", "reply", "size", "topics")
+    __slots__ = ("access", "body", "failure", "outstanding", "reply", "request", "response", "size", "topics")
 
     def __init__(self, request: Request[wire.ProduceRequest], reply: Reply) -> None:
+        self.request = request
         self.body = request.body
         self.access = request.access
         self.reply = reply
         self.topics: list[Message] = []
+        self.response: Message = {"responses": self.topics}
         self.outstanding = 1
         self.size = 0
         self.failure: KafkaError | None = None
-
-    def fail(self, result: Message, error: KafkaError) -> None:
-        self.failure = error
-        result |= error.fields()
 
     def finish_one(self) -> None:
         self.outstanding -= 1
         if self.outstanding:
             return
         if self.body["acks"]:
-            self.reply({"responses": self.topics})
+            self.reply(self.response)
         elif self.failure is None:
             self.reply(None)
         else:  # the only way to tell a producer that expects no response
@@ -65,7 +67,8 @@ class ProducerApis:
         self._traffic = traffic
         self._wall_ms = shared.runtime.wall_ms
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
-        self._retries = ExpectedRetries()
+        self._retries = ExpectedRetries(shared.runtime.now)
+        self._redirects = Redirects(shared.runtime, shared.cluster)
         self._work = 0
 
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
@@ -96,7 +99,8 @@ class ProducerApis:
     def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
         """Validate and enqueue a batch. Return its partition response, which is filled in when the append completes."""
         result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
-        before = decompressor.output_bytes
+        before, (producer_id, epoch, sequence) = decompressor.output_bytes, producer_of(data)
+        attempt = self._retries.arrived((name, index, producer_id, epoch), sequence, produce.request.connected_at)
         try:
             produce.access.check(Operation.WRITE, TOPIC, name)
             partition = self._partitions.get(name, index)
@@ -104,8 +108,7 @@ class ProducerApis:
             largest = self._shared.cluster.largest_record
             batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
         except KafkaError as error:
-            self._traffic.failed("Produce", error)
-            produce.fail(result, self._retries.failed(name, index, *producer_of(data), error))
+            self._fail(produce, result, attempt, error)
             return result
         finally:
             produce.size += (size := len(data) + decompressor.output_bytes - before)
@@ -113,8 +116,16 @@ class ProducerApis:
         self._work += RECORD_WORK * batch.record_count
         produce.outstanding += 1
         self._pool.take(batch.size)
-        self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch))
+        batch = batch._replace(is_oldest=True) if attempt.is_oldest else batch
+        partition.writes.started()
+        self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch, attempt))
         return result
+
+    def _fail(self, produce: _Produce, result: Message, attempt: Attempt, error: KafkaError) -> None:
+        produce.failure = error = self._retries.failed(attempt, error)
+        self._traffic.failed("Produce", error)
+        result |= error.fields()
+        self._redirects.add(produce.request, produce.response, result, *attempt.key[:2])
 
     def _check(self, produce: _Produce) -> None:
         if produce.body["transactional_id"] is not None:
@@ -126,17 +137,22 @@ class ProducerApis:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
 
     def _appended(
-        self, produce: _Produce, result: Message, partition: Partition, batch: ProducedBatch, outcome: int | KafkaError
+        self,
+        produce: _Produce,
+        result: Message,
+        partition: Partition,
+        batch: ProducedBatch,
+        attempt: Attempt,
+        outcome: int | KafkaError,
     ) -> None:
         self._pool.release(batch.size)
         result["log_start_offset"] = partition.log.start
-        identity = partition.topic.name, partition.index, batch.producer_id, batch.sequence
         if isinstance(outcome, KafkaError):
-            outcome = self._retries.failed(*identity, outcome)
-            self._traffic.failed("Produce", outcome)
-            produce.fail(result, outcome)
+            partition.writes.ended(outcome if outcome.error_code in _UNWRITABLE else None)
+            self._fail(produce, result, attempt, outcome)
         else:
-            self._retries.stored(*identity)
+            partition.writes.ended()
+            self._retries.stored(attempt)
             result["base_offset"], result["log_append_time_ms"] = outcome, batch.append_time
             self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
         produce.finish_one()

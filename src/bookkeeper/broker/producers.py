@@ -79,13 +79,19 @@ class ProducerTable:
     def __len__(self) -> int:
         return len(self._producers)
 
-    def stored_records(self, producer_id: int, epoch: int, sequence: int, size: int) -> tuple[int, int]:
+    def stored_records(
+        self, producer_id: int, epoch: int, sequence: int, size: int, is_oldest: bool = False
+    ) -> tuple[int, int]:
         """Detect a retried batch: return how many of its records are already stored, and their base offset or -1.
 
-        Raises `KafkaError` if the producer's epoch is outdated or the batch is out of sequence.
+        Raises `KafkaError` if the producer's epoch is outdated or the batch is out of sequence. A forgotten
+        producer continues only with a batch that `is_oldest` (see `retries`).
         """
         producer = self._producers.get(producer_id)
         if producer is None and producer_id <= self._forgotten:
+            if sequence and not is_oldest:
+                message = f"the partition has no state for producer {producer_id}, and accepts the retry of this batch"
+                raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, message)
             return 0, -1
         if producer is not None and epoch < producer.epoch:
             raise KafkaError(Code.INVALID_PRODUCER_EPOCH, f"producer {producer_id} has epoch {producer.epoch}")

@@ -25,6 +25,7 @@ from .coordinator import Coordinators
 from .errors import StartConflictError
 from .fetch import ConsumerApis
 from .group_apis import GroupApis
+from .health import Health
 from .log import ArchiveCursors
 from .memory import Pool, TailCache
 from .messages import VERSIONS, snake_case
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 
 RESERVED_FILES = 256
 """File descriptors for the bookies, the metadata store and offloaded files."""
+
+TURN_SECONDS = 3.0
 
 DRAIN_SECONDS = 1.0
 """How long the last responses may take before connections are ended."""
@@ -70,6 +73,7 @@ class Broker:
         self._retention = Retention(shared, self.partitions)
         self.cleaner = Cleaner(shared, self.partitions)
         self.coordinators = Coordinators(shared)
+        self._health = Health(shared, self.partitions, self.coordinators)
         self.traffic = Traffic()
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
         consumers = ConsumerApis(shared, self.partitions, sending, self.traffic)
@@ -128,6 +132,7 @@ class Broker:
         self.partitions.start()
         self._retention.start()
         self.cleaner.start()
+        self._health.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
         log.info("broker %d serves %s", self.cluster.node_id, ", ".join(map(str, self.endpoints.values())))
 
@@ -135,9 +140,8 @@ class Broker:
         """Hand the partitions and groups over, send the last responses, and close the connections. Idempotent."""
         await self._listeners.aclose()
         await self.cluster.stop()
-        await asyncio.gather(
-            self._retention.close(), self.cleaner.close(), self.partitions.close(), self.coordinators.close()
-        )
+        parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators
+        await asyncio.gather(*(each.close() for each in parts))
         for close in (Connection.close, Connection.abort):
             for connection in list(self.service.connections):
                 close(connection)
@@ -180,11 +184,16 @@ class Broker:
         """Enforce the connections' deadlines, and send the clients away if the registration stays lost.
 
         A broker that receives no packets cannot refuse requests. Its clients would wait for their own timeout, or for
-        TCP's next retransmission, long after the partitions have moved.
+        TCP's next retransmission, long after the partitions have moved. If its host has vanished, the other brokers
+        make their producers refresh the metadata. They take turns, so that a producer keeps one working connection.
         """
+        cluster = self.cluster
+        turn = cluster.failed_over_at + TURN_SECONDS * (sum(each < cluster.node_id for each in cluster.brokers) % 2)
         now, lost_at = self.runtime.now(), self.cluster.lost_at
         for connection in list(self.service.connections):
             connection.check_deadlines(now)
+            if now >= turn:
+                connection.dismiss_if_outdated(cluster.failed_over_at)
             if lost_at is not None and now - lost_at > DRAIN_SECONDS:
                 connection.reset_if_older(lost_at)
 

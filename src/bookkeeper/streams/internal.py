@@ -179,7 +179,8 @@ if TYPE_CHECKING:
         TopicNotFoundError,
     )
     from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, lowest_level, read_brokers
-    from .topics.tables import Rows, Table
+    from .topics.tables import Rows, SharedValue, Table
+    from .topics.reports import BrokerReport, BrokerReports
     from .topics.guards import refuse_partition, refuse_topic
     from .topics.topic_admin import offline_partitions
     from .topics.topic import (
@@ -213,6 +214,7 @@ if TYPE_CHECKING:
         snapshot_change,
     )
     from .topics.offsets import (
+        MAX_EPOCH,
         Lag,
         Progress,
         end_of_epoch,
@@ -338,7 +340,8 @@ _EXPORTS = {
         "TopicExistsError TopicLimitError TopicNotFoundError"
     ),
     "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers lowest_level read_brokers",
-    "topics.tables": "Rows Table",
+    "topics.tables": "Rows SharedValue Table",
+    "topics.reports": "BrokerReport BrokerReports",
     "topics.guards": "refuse_partition refuse_topic",
     "topics.topic_admin": "offline_partitions",
     "topics.topic": (
@@ -350,7 +353,7 @@ _EXPORTS = {
     ),
     "topics.offsets": (
         "Lag Progress end_of_epoch epoch_of group_progress groups_lag partition_offsets resume_offset start_offset "
-        "stream_offsets"
+        "MAX_EPOCH stream_offsets"
     ),
     "topics.acls": (
         "CLUSTER_NAME OPERATIONS WILDCARD Acl AclFilter Acls InvalidAclError Operation PatternType Permission "

@@ -21,6 +21,7 @@ WITHOUT_COMMAND = {
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "few-machines", "too-few-machines",
+    "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "consumer-past-end",  # names Kafka's tool; tests/broker/test_operations.py resets such a group
 }  # fmt: skip
 

@@ -178,7 +178,7 @@ async def test_all_brokers_follow_a_moved_id_counter_and_no_group_is_set_back(k)
     await k.commit(2)
     [epoch] = {broker.cluster.epoch for broker in k.brokers.running.values()}
     await k.restart()
-    assert (await k.metadata())["partitions"][0]["leader_epoch"] == epoch > 1
+    assert (await k.metadata())["partitions"][0]["leader_epoch"] >= epoch > 1
     assert await k.committed() == 2
 
 

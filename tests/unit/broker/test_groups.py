@@ -283,3 +283,14 @@ async def test_a_deposed_coordinator_neither_fences_a_static_member_nor_issues_a
         await k.client.to_group("JoinGroup", "g", member_id="", group_instance_id="b", **member.terms()),
     ]
     assert [response["error_code"] for response in responses] == [Code.NOT_COORDINATOR] * 3
+
+
+@simulated(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
+async def test_a_live_group_loses_only_the_offsets_of_topics_that_it_has_left(k):
+    await k.create(), await k.create("former")
+    await k.commit(1), await k.commit(2, topic="former")
+    await form(member := Member(k))
+    for expected in (2, -1):
+        for _ in range(8):
+            await asyncio.sleep(5), await member.heartbeat()
+        assert (await k.committed(), await k.committed(topic="former")) == (1, expected)

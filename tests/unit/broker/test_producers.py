@@ -42,7 +42,7 @@ def test_sequence_numbers_wrap():
 
 def test_a_batch_that_was_never_stored_is_not_called_a_duplicate():
     table = ProducerTable(forgotten=7)
-    assert outcome(table, 7, 0, 5, 1) == (0, -1)
+    assert outcome(table, 7, 0, 5, 1, True) == (0, -1)
     table.add(Marker(7, 0, 5, 1, 0), 1, 0, 0)
     assert outcome(table, 7, 0, 0, 5) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
 
@@ -55,7 +55,7 @@ def test_expired_and_evicted_producers_may_continue_but_newer_ones_start_at_zero
     assert len(table) == producers.MAX_PRODUCERS
     assert len(table.encode()) < 1_000_000
     table.expire(10)
-    assert [outcome(table, number, 0, 9, 1) for number in (0, 9)] == [(0, -1)] * 2
+    assert [outcome(table, number, 0, 9, 1, True) for number in (0, 9)] == [(0, -1)] * 2
     assert [outcome(table, number, 0, 9, 1) for number in (10, 10**6)] == ["OUT_OF_ORDER_SEQUENCE_NUMBER"] * 2
 
 
@@ -125,24 +125,52 @@ async def test_batches_behind_one_that_timed_out_get_its_error_until_it_is_store
 
 
 @simulated(brokers=2)
-async def test_a_new_leader_reports_a_gap_that_outlasts_the_batches_in_flight(k):
+async def test_a_new_leader_reports_a_gap_only_for_a_retry(k):
     await k.create()
     me, leader = await k.producer_id(), await k.leader()
     [other] = set(k.brokers.running) - {leader}
     assert await attempt(k, me, 0, other) == "NOT_LEADER_OR_FOLLOWER"
     await k.brokers.stop(leader)
     await k.send(b"reaches the new leader")
-    codes = [await attempt(k, me, 1, other) for _ in range(6)]
-    assert codes == ["NOT_LEADER_OR_FOLLOWER"] * 4 + ["OUT_OF_ORDER_SEQUENCE_NUMBER"] * 2
+    codes = [await attempt(k, me, sequence, other) for sequence in (1, 2, 3, 4, 1)]
+    assert codes == ["NOT_LEADER_OR_FOLLOWER"] * 4 + ["OUT_OF_ORDER_SEQUENCE_NUMBER"]
 
 
-def test_only_the_newest_failures_are_remembered_and_a_retry_reports_its_own_gap(monkeypatch):
-    monkeypatch.setattr(retries, "MAX_FAILURES", 2)
-    expected, gap = retries.ExpectedRetries(), KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
-    for producer_id in (1, 2, 1, 3):
-        expected.failed("t", 0, producer_id, 5, KafkaError(Code.NOT_ENOUGH_REPLICAS))
-    assert [expected.failed("t", 0, producer_id, 6, gap) is gap for producer_id in (1, 2, 3)] == [False, True, False]
-    assert expected.failed("t", 0, 3, 5, gap) is gap
+@pytest.mark.parametrize(
+    ("arrivals", "oldest"),
+    [
+        ("a5 a6 a5 a6", "a5"),
+        ("a5 a6 a7 a6", "a6"),  # it has given up on one
+        ("a5 a6 n5 n6", "n5"),
+        ("a5 b5 a6 b6", ""),
+        ("a5 a6 a5 x0 a6", "a5"),
+        (f"a{2**31 - 1} a0 a{2**31 - 1}", f"a{2**31 - 1}"),
+    ],
+)
+def test_only_the_start_of_a_retry_counts_as_the_oldest_batch(arrivals, oldest, monkeypatch):
+    """Connections a and b are old, n is new, and x is another producer's, which evicts the state."""
+    monkeypatch.setattr(retries, "MAX_FAILURES", 1)
+    expected, found = retries.ExpectedRetries(lambda: 1.5), []
+    for each in arrivals.split():
+        sent = expected.arrived(("t", 0, int(each[0] == "x"), 0), int(each[1:]), "abnx".index(each[0]))
+        expected.failed(sent, KafkaError(Code.NOT_ENOUGH_REPLICAS))
+        found += [each] * sent.is_oldest
+    assert found == oldest.split()
+
+
+@pytest.mark.parametrize("first", [0, 7])
+@pytest.mark.parametrize("refused_by", ["k1", "k2"])
+@simulated(brokers=2)
+async def test_no_batch_of_a_forgotten_producer_overtakes_a_failed_one(k, first, refused_by):
+    await k.create(), await k.send(b"deleted")
+    me = await k.producer_id()
+    await k.topics.delete("t"), await asyncio.sleep(1)
+    assert await attempt(k, me, first, refused_by) == "UNKNOWN_TOPIC_OR_PARTITION"
+    await k.create(), await asyncio.sleep(1)
+    leader, _ = await k.client.leader("t", 0)
+    codes = [await attempt(k, me, first + each, leader) for each in (1, 0, 1)]
+    assert codes == ["NOT_LEADER_OR_FOLLOWER", "NONE", "NONE"]
+    assert await k.values() == [b"%d" % first, b"%d" % (first + 1)]
 
 
 @simulated()

@@ -92,6 +92,7 @@ async def test_each_limit_follows_the_namespace_unless_the_topic_sets_it(k, conf
     await k.create(**configs)
     await k.topics.add_partitions("t", 2)
     await k.send(b"a", partition=1)
+    await asyncio.sleep(1)  # the new writer reads its roll age once more
     await k.ns.set_policy(StreamPolicy(auto(max_age=30)))
     assert (await configs_of(k))["retention.ms"] == "30000"
     assert [await start_after(k, 20, partition=1) for _ in range(2)] == [0, 1]

@@ -26,6 +26,7 @@ from ...streams.internal import (
     read_groups,
     read_stored,
 )
+from .serving import serving_findings
 
 LAG_TIMEOUT_SECONDS = 20.0
 
@@ -46,6 +47,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
         await asyncio.sleep(ASSIGNMENT_SECONDS)
         topics, brokers = await catalog.stored(), await read_brokers(namespace)
     found = [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
+    found += await serving_findings(namespace, topics, brokers)
     found += await _missing(namespace, catalog, topics.values())
     found += await _unenforced_acls(namespace)
     found += await _unconfirmed_ranges(namespace)

@@ -82,6 +82,7 @@ class RecordChecker:
         self.listeners: list[Callable[[], None]] = []
         """Called after streams or segments have changed, or a ledger was deleted. They may raise `Violation`."""
         self.on_restore: Callable[[], None] = lambda: None
+        self.restores = 0
         self._by_id: dict[int, Stream] = {}
         self._records: dict[bytes, StreamRecord] = {}
         self._segments: dict[int, Segment] = {}
@@ -149,6 +150,7 @@ class RecordChecker:
 
         Records are given up if their segment is newer than the backup, or was truncated or deleted since.
         """
+        self.restores += 1
         kept = {record for stream in self.streams.values() for record in self.live(stream)}
         self.streams = {name: self._by_id[stream_id] for name, stream_id in ids.items()}
         self._segments, self._visible = {}, set()

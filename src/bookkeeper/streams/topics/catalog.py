@@ -20,7 +20,7 @@ from functools import partial
 from itertools import compress, count, takewhile
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
-from ...metadata.tree import Check, Node, Write
+from ...metadata.tree import Check, Node, Operation, Write
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..names.namespaces import NamespaceSettings
@@ -87,6 +87,9 @@ OFFSETS_RETENTION = RetentionPolicy(RetentionMode.EXPLICIT, max_age=7 * 86400.0)
 
 Change = Callable[[Mapping[str, Topic]], Mapping[str, Topic | None]]
 """Given all topics, returns those to replace, add or, with None, remove."""
+
+Along = Callable[[Mapping[str, Topic], Mapping[str, Topic]], Awaitable[Sequence[Operation]]]
+"""Given the old and the new topics, returns operations to commit in the same transaction."""
 
 
 class Topics:
@@ -179,14 +182,16 @@ class Topics:
 
     # --- changing the record ---
 
-    async def update(self, change: Change, *, dry_run: bool = False) -> Mapping[str, Topic]:
+    async def update(self, change: Change, *, dry_run: bool = False, along: Along | None = None) -> Mapping[str, Topic]:
         """Change the topic list by compare-and-set and return the result. `change` may be called several times.
 
         Raises what `change` raises, `TopicLimitError` and `StreamConflictError`.
         """
-        return await self._update(change, dry_run, {})
+        return await self._update(change, dry_run, {}, along)
 
-    async def _update(self, change: Change, dry_run: bool, factors: Rows) -> Mapping[str, Topic]:
+    async def _update(
+        self, change: Change, dry_run: bool, factors: Rows, along: Along | None = None
+    ) -> Mapping[str, Topic]:
         """Change the topic list by compare-and-set, and return it. The replication factors in `factors` are stored
         first, so that a new topic is never visible without its factor."""
         async with self._updating:
@@ -202,13 +207,13 @@ class Topics:
                 if node is None:
                     await self._tree.make(self.path)
                     continue
-                guard = []
+                guard = [*await along(old, new)] if along else []
                 if factors:
                     await self._store_factors(factors)
                     table = await self._tree.get(self.factors.path, fresh=True)
                     if table is None or not factors.items() <= self.factors.decode(table).items():
                         continue  # another process pruned them, because their topic is not listed yet
-                    guard = [Check(self.factors.path, table.version)]
+                    guard.append(Check(self.factors.path, table.version))
                 with suppress(RecordChanged, NoSuchRecord):
                     await self._tree.commit([*guard, Write(self.path, data := encode_topics(new), node.version)])
                     self._decoded = data, new

@@ -19,7 +19,7 @@ VERSION_FENCE = "this-namespace-needs-a-release-after-0.2.0"
 _FENCES = {1: (VERSION_FENCE, "0.2.0"), 2: ("this-namespace-needs-a-release-after-0.3.0", "0.3.0 or older")}
 """For each feature level: the record that keeps brokers below it from starting, and their releases."""
 
-LEVEL = 2
+LEVEL = 3
 """The feature level that brokers of this release register (`Node.level`)."""
 
 
@@ -43,7 +43,8 @@ class Node(NamedTuple):
     """Its ephemeral record."""
     level: int = 0
     """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB. 1 for release 0.3.0,
-    which lacks the address ranges and topic configurations of Kafka 4.4. Otherwise 2."""
+    which lacks the address ranges and topic configurations of Kafka 4.4. 2 for release 0.4.0, whose leader epoch
+    does not rise with a change of leader. Otherwise 3."""
     acls: bool = False
     """Whether it enforces ACLs."""
 

@@ -14,7 +14,8 @@ from ....client.client import BookKeeper
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
 from ..broker.brokers import PORT, SETTINGS
-from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
+from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord
+from ..broker.producer import SequenceGap, SimulatedProducer
 from ..broker.requests import GROUP, REJOIN, RequestFailed, checked, join_group
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs
@@ -76,18 +77,27 @@ class KafkaPrograms:
         client.reset()
 
     async def produce(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Produce under one producer id, and resend each batch until it is acknowledged."""
+        """Produce under one producer id, with several batches in flight, until one has failed too often."""
+
+        def delivered(payloads: list[bytes], _offset: int) -> None:
+            self._checker.acknowledged(payloads)
+            self._sim.world.feature("brokers")
+
         await asyncio.sleep(rng.random())
         with self.client(bk) as client:
             producer_id = checked(await client.call(None, "InitProducerId", transactional_id=None))["producer_id"]
-            sequence = 0
-            while not self._programs.stopped:
-                payloads = self._checker.offer(rng.randint(1, 3))
-                await self.send(client, TOPIC, encode_batch([*map(KafkaRecord, payloads)], (producer_id, 0, sequence)))
-                self._checker.acknowledged(payloads)
-                self._sim.world.feature("brokers")
-                sequence += len(payloads)
-                await asyncio.sleep(rng.random() * 1.5)
+            producer, failures = SimulatedProducer(client, rng, producer_id, (TOPIC, 0), delivered), 0
+            restores = self._checker.restores
+            while not self._programs.stopped and failures < ATTEMPTS:
+                for _ in range(min(rng.randint(1, 2), producer.room)):
+                    producer.add([*map(KafkaRecord, self._checker.offer(rng.randint(1, 3)))])
+                try:
+                    failures = 0 if await producer.send() else failures + 1
+                except SequenceGap:
+                    if restores == self._checker.restores:
+                        raise
+                    return  # the restore has lost records, and the producer is told so
+                await asyncio.sleep(0.5 if failures else rng.random() * 1.5)
 
     async def send(self, client: KafkaClient, topic: str, batch: bytes) -> Message:
         """Produce a batch with retries, and return the response. Raises `RequestFailed`."""

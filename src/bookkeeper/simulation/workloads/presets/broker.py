@@ -1,7 +1,10 @@
 """The `broker` workload: Kafka producers and a consumer group use one topic while its three brokers fail. Another
 writer appends directly to the streams that store the topic.
 
-Every acknowledged record must be in the log once, at its acknowledged offset, and after its producer's earlier records.
+Further producers write to a second topic, which is deleted and created again, so that its leader forgets them.
+
+Every record that a producer reports as delivered must be in the log, at its reported offset, and after that producer's
+earlier records. It is there once, unless the producer gave up on an earlier batch. A leader epoch has one leader.
 Every fetched record must be in the final log, and no offset may be reported as out of range. The group must process
 every record, and never get a committed offset that is lower than an acknowledged one.
 """
@@ -10,28 +13,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
 
 from ....broker.errors import Code
-from ....broker.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....streams.namespace import Namespace
 from ....streams.topics import Topics
+from ....streams.topics.errors import TopicExistsError, TopicNotFoundError
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
 from ..broker.brokers import SimulatedBrokers
-from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch, produce_request, produce_result
+from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord
+from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, PARTITIONS, REJOIN, RequestFailed, checked, join_group
 from ..simulation import Died, Simulation
 from ..streams.base import namespace_of, namespace_on
 from .base import Preset
 
-TOPIC = "t"
+TOPIC, RECREATED = "t", "u"
 CLIENTS = "clients"
 REQUEST_SECONDS = 2.5
 
@@ -56,6 +60,10 @@ class BrokerWorkload(Preset):
         none, which can happen for a resent batch."""
         self.fetched: dict[tuple[int, int], bytes | None] = {}
         self.committed = [0] * PARTITIONS
+        self.commits_sent: set[tuple[int, int]] = set()
+        self.producers: dict[SimulatedProducer, tuple[str, int]] = {}
+        self.since_deletion: dict[bytes, bool] = {}
+        """The values for `RECREATED` that no deletion can have removed, and whether each was reported as delivered."""
         self.producing = True
         self.logs: list[list[bytes | None]] = []
 
@@ -67,46 +75,50 @@ class BrokerWorkload(Preset):
     # --- clients ---
 
     async def producer(self, number: int) -> None:
-        """Run an idempotent producer that keeps up to three batches in flight, and resends each until acknowledged."""
-        client, partition = self.brokers.client(CLIENTS, REQUEST_SECONDS), number % PARTITIONS
-        producer_id = (await client.retry(partial(client.call, None, "InitProducerId", transactional_id=None)))[
-            "producer_id"
-        ]
-        sequence, unacknowledged = 0, deque[tuple[bytes, list[bytes]]]()
-        while self.producing or unacknowledged:
-            for _ in range(self.rng.randint(1, 3) - len(unacknowledged) if self.producing else 0):
-                values = [b"p%d-%d" % (number, sequence + index) for index in range(self.rng.randint(1, 4))]
-                records = [KafkaRecord(value, timestamp=self.rng.randrange(1000)) for value in values]
-                unacknowledged.append((encode_batch(records, (producer_id, 0, sequence)), values))
-                sequence += len(values)
-            try:
-                await self._send(client, partition, unacknowledged)
-            except (OSError, RequestFailed):
-                self.counts["produce retries"] += 1
-                client.reset()
-            await asyncio.sleep(self.rng.uniform(0.4, 2))
+        """Run an idempotent producer. Some give up on a batch after a few attempts."""
+        topic, partition = (TOPIC, number % PARTITIONS) if number < 3 else (RECREATED, 0)
 
-    async def _send(self, client: KafkaClient, partition: int, batches: deque[tuple[bytes, list[bytes]]]) -> None:
-        """Send the batches, with delays as in a network. None may be reported as out of sequence, even after a failed
-        one, because librdkafka would then repeat records in a new epoch."""
-        connection = await client.connect(await client.leader(TOPIC, partition))
-        responses: list[asyncio.Future[Message]] = []
-        for batch, _ in batches:
-            if responses and self.rng.random() < 0.3:
-                await asyncio.sleep(self.rng.uniform(0, 1))
-            responses.append(connection.send("Produce", **produce_request(TOPIC, partition, batch)))
-            self.busy()
-        failure = None
-        for response in responses:
-            try:
-                offset = checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))["base_offset"]
-            except RequestFailed as error:
-                failure = error
-            if failure is None:
-                for index, value in enumerate(batches.popleft()[1]):
+        def delivered(values: list[bytes], offset: int) -> None:
+            for index, value in enumerate(values):
+                if topic == TOPIC:
                     self.acknowledged[value] = partition, offset if offset < 0 else offset + index
-        if failure is not None:
-            raise failure
+                elif value in self.since_deletion:
+                    self.since_deletion[value] = True
+
+        client, rng, numbers = self.brokers.client(CLIENTS, REQUEST_SECONDS), self.rng, count()
+        issued = await client.retry(partial(client.call, None, "InitProducerId", transactional_id=None))
+        producer = SimulatedProducer(client, rng, issued["producer_id"], (topic, partition), delivered)
+        self.producers[producer], attempts = (topic, partition), rng.choice((2, 1000, 1000))
+        while self.producing or producer.pending:
+            for _ in range(min(rng.randint(1, 3), producer.room) * self.producing):
+                values = [b"p%d-%d" % (number, next(numbers)) for _ in range(rng.randint(1, 4))]
+                producer.add([KafkaRecord(value, timestamp=rng.randrange(1000)) for value in values])
+                self.since_deletion |= dict.fromkeys(values if topic == RECREATED else (), False)
+            if not await producer.send(self.busy):
+                self.counts["produce retries"] += 1
+                if producer.pending[0].attempts >= attempts:
+                    self.counts["expired batches"] += 1
+                    producer.expire()
+            await asyncio.sleep(rng.uniform(0.4, 2))
+
+    async def recreate(self, topics: Topics) -> None:
+        """Delete the second topic and create it again, a few times."""
+        for _ in range(self.rng.randint(0, 2)):
+            await asyncio.sleep(self.rng.uniform(1, 4))
+            await self._until_done(partial(topics.delete, RECREATED), TopicNotFoundError)
+            await self._until_done(partial(topics.finish, RECREATED), TopicNotFoundError)
+            self.since_deletion.clear()
+            await asyncio.sleep(self.rng.uniform(0, 2))
+            await self._until_done(partial(topics.create, RECREATED), TopicExistsError)
+
+    @staticmethod
+    async def _until_done(operation: Callable[[], Awaitable[object]], done: type[BookKeeperError]) -> None:
+        while True:
+            with suppress(BookKeeperError):
+                with suppress(done):
+                    await operation()
+                return
+            await asyncio.sleep(0.5)
 
     async def native_writer(self, namespace: Namespace) -> None:
         """Occasionally bypass the Kafka brokers: lock the stream that stores a topic partition and append a record
@@ -143,10 +155,13 @@ class BrokerWorkload(Preset):
             positions[partition] = max(checked(await client.committed(GROUP, TOPIC, partition))["committed_offset"], 0)
             if positions[partition] < acknowledged:
                 raise Violation(f"offset {acknowledged} was committed, but {positions[partition]} is returned")
+            if (partition, positions[partition]) in self.commits_sent:  # its response may have been lost
+                self.committed[partition] = max(self.committed[partition], positions[partition])
         while True:
             for partition, position in positions.items():
                 if records := await self._fetch(client, partition, position):
                     positions[partition] = end = position + records
+                    self.commits_sent.add((partition, end))
                     member = {"member_id": member_id, "generation_id_or_member_epoch": generation}
                     checked(await client.commit(GROUP, TOPIC, partition, end, **member), RETRIABLE | REJOIN)
                     self.committed[partition] = max(self.committed[partition], end)
@@ -180,8 +195,9 @@ class BrokerWorkload(Preset):
             await self.brokers.start(name)
 
     async def disturb(self) -> None:
-        """Sometimes stop a broker cleanly, or cut it off from the Kafka clients."""
-        name, kind = self.rng.choice(self.brokers.names), self.rng.choice(("stop broker", "cut clients off", "", ""))
+        """Sometimes stop a broker cleanly, or cut it off from the Kafka clients or the bookies."""
+        kinds = "stop broker", "cut clients off", "cut bookies off", "", ""
+        name, kind = self.rng.choice(self.brokers.names), self.rng.choice(kinds)
         await asyncio.sleep(self.rng.uniform(0, 4))
         if not kind or name not in self.brokers.running or not self.sim.allow_fault(kind, name):
             return
@@ -189,10 +205,22 @@ class BrokerWorkload(Preset):
             with suppress(Died):
                 await self.brokers.stop(name)
             self.brokers.kill(name)
+        elif kind == "cut bookies off":
+            await self._cut_bookies_off(name)
         else:
             self.sim.cut(name, CLIENTS)
             await asyncio.sleep(self.rng.uniform(0.5, 6))
             self.sim.cut(name, CLIENTS, False)
+
+    async def _cut_bookies_off(self, name: str) -> None:
+        """Keep a broker from the bookies until the producers have finished, which they must do without it."""
+        while self.producing or any(each.pending for each in self.producers):
+            for bookie in self.cluster.names:
+                self.sim.cut(name, bookie)  # again, because the end of the planned faults heals the network
+            await asyncio.sleep(0.2)
+        self.counts["brokers aside"] += sum(each.cluster.aside for each in self.brokers.running.values())
+        for bookie in self.cluster.names:
+            self.sim.cut(name, bookie, False)
 
     # --- the run ---
 
@@ -200,8 +228,9 @@ class BrokerWorkload(Preset):
         sim, namespace = self.sim, await namespace_on(self.sim, CLIENTS)
         configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
         await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
+        await sim.on(CLIENTS, Topics(namespace).create(RECREATED))
         await self.brokers.start()
-        writers = [*map(self.producer, range(3)), self.native_writer(namespace)]
+        writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
         self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
         self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
         self.supervisors = [self.watch(asyncio.ensure_future(self.supervise(name))) for name in self.brokers.names]
@@ -214,10 +243,13 @@ class BrokerWorkload(Preset):
         sim = self.sim
         await asyncio.sleep(self.rng.uniform(0, 1))
         self.producing = False
-        await sim.until(lambda: all(task.done() for task in self.writers), 90)
-        await sim.until(lambda: len(self.brokers.running) == len(self.brokers.names))
+        await sim.until(lambda: all(task.done() for task in self.writers), 120)
+        await sim.until(
+            lambda: sum(each.cluster.active for each in self.brokers.running.values()) == len(self.brokers.names)
+        )
         self.logs = await sim.on(CLIENTS, self._final_logs(await namespace_on(sim, CLIENTS)))
         self._check(self.logs)
+        await sim.on(CLIENTS, self._check_recreated(await namespace_on(sim, CLIENTS)))
         await sim.until(lambda: self.committed == [len(log) for log in self.logs], 60)
         for task in (*self.consumers, *self.supervisors):
             task.cancel()
@@ -255,12 +287,31 @@ class BrokerWorkload(Preset):
         for value, (partition, offset) in self.acknowledged.items():
             if value not in (logs[partition] if offset < 0 else logs[partition][offset : offset + 1]):
                 raise Violation(f"{value!r} was acknowledged at offset {offset}, but is not there")
-        sequences: Counter[bytes] = Counter()
-        for source, _, number in ((value or b"").partition(b"-") for log in logs for value in log):
-            if source != b"native" and int(number) != sequences[source]:
-                raise Violation(f"record {int(number)} of {source!r} is stored in place of record {sequences[source]}")
-            sequences[source] += 1
+        for log in logs:
+            self._check_order(log)
+        leaders = {(target, *pair) for producer, target in self.producers.items() for pair in producer.leaders}
+        if len({each[:2] for each in leaders}) < len(leaders):  # late metadata can then stall librdkafka for good
+            raise Violation(f"a leader epoch has two leaders: {sorted(leaders)}")
         self.counts["records"] += len(self.acknowledged)
+
+    def _check_order(self, log: list[bytes | None]) -> None:
+        latest: dict[bytes, int] = {}
+        for at, value in enumerate(log):
+            source, _, number = (value or b"").partition(b"-")
+            if value in log[:at] and any(value in each.renumbered for each in self.producers):
+                continue
+            if source != b"native" and int(number) <= latest.get(source, -1):
+                raise Violation(f"record {int(number)} of {source!r} is stored after record {latest[source]}")
+            latest[source] = int(number)
+
+    async def _check_recreated(self, namespace: Namespace) -> None:
+        await Topics(namespace).finish(RECREATED)
+        await namespace.recover(f"{RECREATED}/0")
+        async with namespace.open_reader(f"{RECREATED}/0", tail=False) as reader:
+            log = [record.value async for record in reader]
+        if missing := [value for value, delivered in self.since_deletion.items() if delivered and value not in log]:
+            raise Violation(f"{missing} were reported as delivered, but are not stored")
+        self._check_order(log)
 
     async def _stop_brokers(self) -> None:
         for name, broker in list(self.brokers.running.items()):

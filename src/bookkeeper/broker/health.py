@@ -1,0 +1,116 @@
+"""Reports the partitions that this broker cannot serve, and steps aside if another broker can (spec broker §6.5).
+
+A broker with failing partitions probes the registered bookies, and publishes the result. If some do not respond, the
+other brokers do the same. It leaves the cluster only while a registered broker reaches more bookies. So bookies that
+are full or stopped move nothing, and the last broker stays.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing, suppress
+from itertools import islice
+
+from ..errors import BKError, MetadataError
+from ..metadata.tree import EphemeralNode
+from ..metadata.walking import gather_bounded
+from ..runtime import TaskScope
+from ..streams.internal import BrokerReport, BrokerReports
+from ..types import BookieId
+from .cluster import repeat
+from .coordinator import Coordinators
+from .partition import Partitions, Shared
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 2.0
+PROBE_SECONDS = 4.0
+CONCURRENT_PROBES = 256
+
+CONFIRM_SECONDS = 10.0
+"""How long another broker must do better before this one leaves. Its report may predate a bookie's failure."""
+
+MAX_REASONS = 100
+MAX_REASON_LENGTH = 300
+
+
+class Health:
+    """Checks a broker's partitions and coordinators periodically. While they work, it sends no request."""
+
+    def __init__(self, shared: Shared, partitions: Partitions, coordinators: Coordinators) -> None:
+        self._runtime, self._cluster, self._namespace = shared.runtime, shared.cluster, shared.namespace
+        self._partitions, self._coordinators = partitions, coordinators
+        self._reports = BrokerReports(shared.namespace)
+        self._others: list[BrokerReport] = []
+        self._published: tuple[BrokerReport, EphemeralNode] | None = None
+        self._worse_since: float | None = None
+        self._tasks = TaskScope(shared.runtime, "broker health")
+
+    def start(self) -> None:
+        self._tasks.spawn(repeat("watching the brokers' reports", self._follow, 0.1), name="reports")
+        self._tasks.spawn(repeat("checking the broker's health", self._check, CHECK_SECONDS), name="checks")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._publish(None)
+
+    async def _follow(self) -> None:
+        async with aclosing(self._namespace.context.tree.watch_children(self._reports.path)) as changes:
+            async for _ in changes:
+                self._others = [each for each in await self._reports.read() if each.address != self._cluster.address]
+
+    def _failing(self) -> dict[str, str]:
+        served = self._coordinators.open.values(), self._partitions.open.values()
+        return {each.topic.stream(each.index): cause for kind in served for each in kind if (cause := each.outage)}
+
+    async def _check(self) -> None:
+        cluster, report = self._cluster, None
+        if cluster.aside or self._failing() or any(each.is_cut_off for each in self._others):
+            report = await self._probe()
+        registered = {node.path for node in cluster.brokers.values()}
+        rivals = [each for each in self._others if each.registration in registered]
+        if report is None or not report.is_cut_off or not any(map(report.is_worse_than, rivals)):
+            self._worse_since = None
+            cluster.set_aside(False)
+        elif self._worse_since is None:
+            self._worse_since = self._runtime.now()
+        elif self._runtime.now() - self._worse_since >= CONFIRM_SECONDS and not cluster.aside:
+            log.warning(
+                "broker %d gives up its partitions and groups until it reaches these bookies again: %s",
+                cluster.node_id,
+                ", ".join(report.unreached),
+            )
+            cluster.set_aside(True)
+        await self._publish(report)
+
+    async def _probe(self) -> BrokerReport:
+        client, cluster = self._namespace.client, self._cluster
+
+        async def responds(bookie: BookieId) -> bool:
+            with suppress(BKError, TimeoutError):
+                async with asyncio.timeout(PROBE_SECONDS):
+                    await client.check_bookie(bookie)
+                return True
+            return False
+
+        bookies = sorted({*await client.writable_bookies(), *await client.readonly_bookies()})
+        results = dict(zip(bookies, await gather_bounded(responds, bookies, CONCURRENT_PROBES), strict=True))
+        failing = self._failing()
+        return BrokerReport(
+            cluster.address,
+            cluster.brokers[cluster.node_id].path if cluster.active else "",
+            len(failing),
+            {name: cause[:MAX_REASON_LENGTH] for name, cause in islice(failing.items(), MAX_REASONS)},
+            [each for each in bookies if results[each]],
+            [each for each in bookies if not results[each]],
+        )
+
+    async def _publish(self, report: BrokerReport | None) -> None:
+        old = self._published
+        if old is not None and old[0] == report and not old[1].lost.is_set():
+            return
+        self._published = None if report is None else (report, await self._reports.add(report))
+        if old is not None:
+            with suppress(MetadataError):  # it is then deleted later
+                await old[1].release()

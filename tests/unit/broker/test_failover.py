@@ -1,0 +1,134 @@
+"""Leader epochs, and how clients learn of a new leader (spec broker §3.3, §6.1)."""
+
+import asyncio
+import json
+
+import pytest
+from kafka.protocol.consumer import FetchResponse
+from kafka.protocol.producer import ProduceResponse
+
+from bookkeeper.broker import cluster
+from bookkeeper.broker.errors import Code
+from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
+
+from .rig import batch_of, simulated
+
+
+async def epoch(k):
+    await asyncio.sleep(1)
+    return (await k.metadata())["partitions"][0]["leader_epoch"]
+
+
+async def move_leader(k):
+    await k.brokers.stop(name := await k.leader())
+    await asyncio.sleep(1)
+    await k.brokers.start(name)
+
+
+async def end_of_epoch(k, number):
+    wanted = [{"topic": "t", "partitions": [{"partition": 0, "leader_epoch": number}]}]
+    response = await k.client.call(k.brokers.address(await k.leader()), "OffsetForLeaderEpoch", topics=wanted)
+    return response["topics"][0]["partitions"][0]["end_offset"]
+
+
+@pytest.mark.parametrize("stopped", [True, False])
+@simulated(brokers=2)
+async def test_the_epoch_rises_with_each_leader_and_across_a_restore(k, stopped):
+    await k.create(), await k.send(b"a")
+    epochs, snapshot = [await epoch(k)], k.sim.cluster.snapshot_metadata()
+    for _ in range(5):
+        await move_leader(k), await k.send(b"b")
+        epochs.append(await epoch(k))
+    for name in k.brokers.names * stopped:
+        k.brokers.kill(name)
+    k.sim.cluster.restore_metadata(snapshot)
+    await asyncio.sleep(15)
+    await k.brokers.start()
+    epochs.append(await epoch(k))
+    assert epochs == sorted(set(epochs))
+
+
+@simulated(brokers=2)
+async def test_a_change_of_leader_rewinds_no_group_or_consumer(k):
+    await k.create(), await k.send(b"a", b"b")
+    for committed in (-1, 0, await epoch(k)):
+        partitions = [{"committed_offset": 2, "committed_leader_epoch": committed}]
+        await k.commit(0)
+        await k.client.to_group("OffsetCommit", "g", topics=[{"name": "t", "partitions": partitions}])
+        await move_leader(k)
+        end = await k.send(b"c") + 1
+        assert (await k.committed(), await end_of_epoch(k, max(committed, 0))) == (2, end)
+
+
+@simulated()
+async def test_the_end_of_an_epoch_includes_records_that_another_leader_may_have_seen(k):
+    await k.create()
+    async with k.ns.open_writer("t/0") as writer:
+        await writer.append(b"a")
+        await asyncio.sleep(1)
+        for name in k.sim.cluster.names[1:]:
+            k.sim.cut("client", name)
+        writer.append_nowait(b"b")
+        await asyncio.sleep(0.1)
+        assert (await k.offset(), await end_of_epoch(k, 0)) == (1, 2)
+        k.sim.world.heal()
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@simulated(brokers=0)
+async def test_older_brokers_are_excluded_once_all_are_upgraded_or_long_gone(k, returns, monkeypatch):
+    async def is_excluded():
+        await asyncio.sleep(20)
+        node = await k.ns.context.tree.get(f"{k.ns.path}/.kafka/epoch")
+        return node is not None and json.loads(node.data)["v"] == 2
+
+    monkeypatch.setattr(cluster, "ABSENT_SECONDS", 30)
+    await k.ns.context.tree.make(f"{k.ns.path}/.kafka/brokers")
+    old = await k.register_old_broker("0.3.0")
+    await k.brokers.start("k1")
+    assert [await is_excluded() for _ in range(2)] == [False, False]
+    await old.release()
+    if returns:
+        await k.brokers.start("k9")
+    assert [await is_excluded() for _ in range(2)] == [returns, True]
+
+
+@simulated(brokers=2)
+async def test_errors_name_the_current_leader(k):
+    await k.create()
+    current, leader = await epoch(k), await k.leader()
+    [other] = set(k.brokers.names) - {leader}
+    connection, frames = await k.client.new_connection(k.brokers.address(other)), []
+    connection.data_received = frames.append
+    topics = [{"topic_id": (await k.metadata())["topic_id"], "partitions": [{"partition": 0}]}]
+    for name, version, kind, body in (
+        ("Produce", 10, ProduceResponse, produce_request("t", 0, batch_of(b"a"))),
+        ("Fetch", 16, FetchResponse, {"topics": topics}),
+    ):
+        frames.clear()
+        connection.send(name, version, **body)
+        await asyncio.sleep(1)
+        response = kind.decode(b"".join(frames)[9:], version=version)
+        [result] = response.responses[0].partitions if name == "Fetch" else response.responses[0].partition_responses
+        [node] = response.node_endpoints
+        assert (result.error_code, result.current_leader.leader_epoch) == (Code.NOT_LEADER_OR_FOLLOWER, current)
+        assert (node.node_id, node.host, node.port) == (result.current_leader.leader_id, leader, 9092)
+
+
+@pytest.mark.parametrize("clean", [True, False])
+@simulated(brokers=2)
+async def test_producers_are_sent_for_new_metadata_only_after_a_failure(k, clean):
+    await k.create()
+    leader = await k.leader()
+    [other] = set(k.brokers.names) - {leader}
+    producer, unacknowledged, admin = links = [await k.client.new_connection(k.brokers.address(leader)) for _ in "abc"]
+    await unacknowledged.send("Produce", **produce_request("t", 0, batch_of(b"a"), acks=0))
+    await admin.send("ListGroups")
+    await k.brokers.stop(other) if clean else k.brokers.kill(other, power_off=True)
+    responses = []
+    for _ in range(100):
+        responses.append(producer.send("Produce", **produce_request("t", 0, batch_of(b"b"))))
+        await asyncio.sleep(0.2)
+    assert [each.closed.is_set() for each in links] == [not clean, False, False]
+    delivered = [each for each in responses if not (each.exception() or produce_result(each.result())["error_code"])]
+    assert await k.offset() == 1 + len(delivered)
