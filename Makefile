@@ -249,6 +249,10 @@ stream-kills: setup ### kill -9 a stream's writer, reader and bookies (ROUNDS=20
 broker-kills: jdk setup ## Kafka's verifiable clients while brokers, bookies and the metadata leader fail (MINUTES=10 SEED=1 STORE=zookeeper|etcd|sqlite)
 	$(BIN)/python -m tests.broker.kills --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
 
+.PHONY: deliveries
+deliveries: jdk setup ## compare Kafka clients' delivery reports with the log while three nodes fail (MINUTES=10 SEED=1; etcd)
+	$(BIN)/python -m tests.broker.deliveries --minutes $(MINUTES) --seed $(SEED)
+
 .PHONY: spark-kills
 spark-kills: ROUNDS = 50
 spark-kills: java setup ### kill -9 Spark processes, bookies and ZooKeeper (ROUNDS=50; SQLITE=1 for SQLite)

@@ -1,11 +1,13 @@
 """Runs the scenarios in a seeded order, and checks the history after each."""
 
 import asyncio
+import contextlib
 import random
 import time
 
 from . import disks, etcd, faults, procedures
 from .cluster import Cluster
+from .diagnosis import expect_diagnosis
 from .ensemble import Ensemble
 
 STORES = {"zookeeper": Ensemble, "etcd": etcd.EtcdEnsemble}
@@ -97,6 +99,27 @@ def schedule(seed, store="zookeeper", transient=False):
             yield [scenario, rng.choice(BACKGROUND)] if scenario in COMBINABLE and rng.random() < 0.6 else [scenario]
 
 
+@contextlib.asynccontextmanager
+async def _diagnosed(cluster):
+    """Check that `doctor` fails whenever the running clients have stored no entry for a minute."""
+    entries, since = None, None
+
+    def failing_since():
+        nonlocal entries, since
+        cluster.history.update()
+        if entries != cluster.history.total("entries") or not any(each.running for each in cluster.clients):
+            entries, since = cluster.history.total("entries"), time.monotonic()
+        return since
+
+    task = asyncio.create_task(expect_diagnosis(failing_since, lambda: cluster.attempt("doctor")))
+    try:
+        yield
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
 async def run(root, seed, steps, seconds, store="zookeeper", transient=False):
     """Returns a summary. Raises `Violation` if data is lost, and other errors if the cluster does not recover."""
     cluster, rng, count = Cluster(root, STORES[store]), random.Random(seed), 0
@@ -107,7 +130,7 @@ async def run(root, seed, steps, seconds, store="zookeeper", transient=False):
         started = time.monotonic()
         for count, step in enumerate(steps, 1):
             print(f"{time.strftime('%X')} {count:3} {'+'.join(each.__name__ for each in step)}", flush=True)
-            async with asyncio.timeout(STEP_SECONDS):
+            async with asyncio.timeout(STEP_SECONDS), _diagnosed(cluster):
                 await asyncio.gather(
                     *(each(cluster, random.Random(f"{seed} {count} {each.__name__}")) for each in step)
                 )
