@@ -1,8 +1,8 @@
-"""Brokers of release 0.2.0 are upgraded one at a time under a running producer and consumer."""
+"""Brokers of earlier releases are upgraded one at a time under a running producer and consumer."""
 
 import asyncio
 import subprocess
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import confluent_kafka as ck
 import pytest
@@ -48,6 +48,13 @@ class Upgrade:
         self.stack.push_async_callback(broker.kill)
         await broker.start()
 
+    async def run_old(self, *words):
+        source = f"PYTHONPATH={self.directory / 'src'}"
+        program = Program(self.directory / f"{words[0]}.log", "env", source, *COMMAND, *words, "-u", self.uri)
+        self.stack.push_async_callback(program.kill)
+        await program.start()
+        return await program.exit_code(), program.output()
+
     async def create(self, index, name, configs):
         topic = {"name": name, "num_partitions": PARTITIONS, "replication_factor": 3, "configs": listed(configs)}
         [result] = (await self.client.call(self.addresses[index], "CreateTopics", topics=[topic]))["topics"]
@@ -89,10 +96,10 @@ def listed(configs):
     return [{"name": name, "value": str(value)} for name, value in configs.items()]
 
 
-@pytest.mark.long
-async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
+@asynccontextmanager
+async def old_brokers(tmp_path, commit):
     await asyncio.to_thread(
-        subprocess.run, f"git archive f29ce39a src | tar x -C '{tmp_path}'", shell=True, cwd=ROOT, check=True
+        subprocess.run, f"git archive {commit} src | tar x -C '{tmp_path}'", shell=True, cwd=ROOT, check=True
     )
     async with AsyncExitStack() as stack:
         uri = stack.enter_context(EmbeddedCluster(3)).uri
@@ -102,6 +109,32 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
         await upgrade.start(0, "old"), await upgrade.start(1, "old")
         await upgrade.create(0, "old", {"retention.bytes": 10**6})
         upgrade.consumer.assign([ck.TopicPartition("old", partition, 0) for partition in range(PARTITIONS)])
+        yield upgrade
+    assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]
+
+
+@pytest.mark.long
+async def test_epochs_rise_once_the_last_broker_of_release_0_4_0_is_upgraded(tmp_path):
+    async with old_brokers(tmp_path, "54a07ed4") as upgrade:
+        await upgrade.check(levels := [2, 2])
+        epochs = []
+        for index, release in ((0, "new"), (1, "old"), (1, "new"), (0, "new"), (1, "new")):
+            await upgrade.start(index, release)
+            levels[index] = LEVEL if release == "new" else 2
+            await upgrade.check(levels)
+            [topic] = (await upgrade.client.call(None, "Metadata", topics=[{"name": "old"}]))["topics"]
+            epochs.append(topic["partitions"][0]["leader_epoch"])
+        assert epochs[0] == epochs[1] <= epochs[2] < epochs[3] < epochs[4]
+        assert (await upgrade.run_old("topic", "info", "old"))[0] == 0
+        code, output = await upgrade.run_old("broker", "--port", free_port())
+        assert (code, "upgrade if a newer release" in output) == (1, True), output
+        await upgrade.check(levels)
+
+
+@pytest.mark.long
+async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
+    async with old_brokers(tmp_path, "f29ce39a") as upgrade:
+        namespace = upgrade.namespace
         await upgrade.check([0, 0])
 
         await upgrade.start(0, "new")  # the controller is old
@@ -128,10 +161,6 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
         await until(converted, "the stored size limit to follow Kafka's rule")
 
         await Topics(namespace).enable_compaction([table])
-        source = f"PYTHONPATH={tmp_path / 'src'}"
-        late = Program(tmp_path / "late.log", "env", source, *COMMAND, "broker", "-u", uri, "--port", free_port())
-        stack.push_async_callback(late.kill)
-        await late.start()
-        assert (await late.exit_code(), "needs-a-release-after-0.2.0" in late.output()) == (1, True)
+        code, output = await upgrade.run_old("broker", "--port", free_port())
+        assert (code, "needs-a-release-after-0.2.0" in output) == (1, True)
         await upgrade.check([LEVEL, LEVEL])
-    assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]

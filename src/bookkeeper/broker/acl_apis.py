@@ -19,7 +19,7 @@ from ..streams.internal import (
     is_range,
 )
 from . import wire
-from .authorizer import CLUSTER, Access, Authorizer
+from .authorizer import CLUSTER, HOW_TO_ENABLE, Access, Authorizer
 from .errors import Code, KafkaError, kafka_error
 from .messages import Message, Request
 from .pacing import paced
@@ -40,7 +40,7 @@ class AclApis:
 
     def _check(self, access: Access, operation: Operation) -> None:
         if not self._authorizer.enabled:
-            raise KafkaError(Code.SECURITY_DISABLED, "this broker enforces no ACLs: set authorizer.class.name")
+            raise KafkaError(Code.SECURITY_DISABLED, f"this broker enforces no ACLs: {HOW_TO_ENABLE}")
         access.check(operation, CLUSTER)
 
     async def describe_acls(self, request: Request[wire.DescribeAclsRequest]) -> Message:

@@ -36,6 +36,8 @@ from .errors import Code, KafkaError
 
 log = logging.getLogger(__name__)
 
+HOW_TO_ENABLE = "set authorizer.class.name, or on a node broker.authorizer.class.name"
+
 TOPIC, GROUP, CLUSTER = ResourceType.TOPIC, ResourceType.GROUP, ResourceType.CLUSTER
 
 MAX_CACHED_DECISIONS = 50_000
@@ -153,7 +155,7 @@ class Authorizer:
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif await self.store.read():
-            log.warning("this broker does not enforce the namespace's ACLs: set authorizer.class.name")
+            log.warning("this broker does not enforce the namespace's ACLs: %s", HOW_TO_ENABLE)
         elif self.super_users:
             log.warning("super.users restricts only changes of credentials, because authorizer.class.name is not set")
 

@@ -82,7 +82,10 @@ def _print(acls: Iterable[Acl]) -> None:
 
 async def _warn_unless_enforced(namespace: Namespace) -> None:
     if unprotected := await namespace.acls.unenforced_at():
-        print_notice(f"ACLs are not enforced at {', '.join(unprotected)}: set authorizer.class.name on every broker")
+        print_notice(
+            f"ACLs are not enforced at {', '.join(unprotected)}: set authorizer.class.name on every broker, "
+            "or broker.authorizer.class.name on every node"
+        )
 
 
 def _select(at: NamespaceOptions, filters: list[AclFilter]) -> list[Acl]:

@@ -137,7 +137,7 @@ async def _unenforced_acls(namespace: Namespace) -> list[Finding]:
     if not unprotected or not (acls or len(unprotected) < len(brokers)):
         return []
     what = f"{namespace.path} uses ACLs, but these brokers let every client do everything: {examples(unprotected)}"
-    advice = "restart them with authorizer.class.name=StandardAuthorizer"
+    advice = "restart them with authorizer.class.name=StandardAuthorizer, which a node takes with the prefix `broker.`"
     return [Finding("acls-not-enforced", Severity.WARNING, what, advice)]
 
 
