@@ -471,6 +471,7 @@ class Bookie:
         for journal in parts.journals:
             journal.start()
         log.info("replayed %d entries, skipped %d records", replayer.entries, replayer.skipped)
+        parts.deleted_fences.load()
         # Not earlier: replay recreates what it deletes.
         parts.storage.set_deletion_listener(parts.ledgers.ledger_deleted)
         parts.checkpointer.start()

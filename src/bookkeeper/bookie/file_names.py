@@ -13,6 +13,7 @@ Each configured directory keeps its data in the subdirectory `current`:
     lastSynced                            see `journal.last_synced`
     journal-reserve                       see `journal.space`
     reserved-inodes                       see `node.inodes`
+    DELETED_FENCES                        see `deleted_fences`
     LABEL                                 see `node.labels`
     run-bookkeeper-disks-unpack-fences.txn    see `node.fence_marker`
     DIRTY, BOOKIE_STATUS, VERSION         see `node.dirty`, `node.status_file`, `node.cookies`

@@ -13,6 +13,7 @@ The bookie's LAC (§2.8) is the highest LAC in any received entry or explicit LA
 is older than its handle, `load_lac` reads it from the storage on first use.
 
 A ledger that was fenced and then deleted is remembered for a week, so that a paused writer cannot recreate it.
+`deleted_fences` carries that across restarts.
 """
 
 from __future__ import annotations
@@ -227,12 +228,26 @@ class LedgerTable:
         """Drop the in-memory state of a ledger that is about to be deleted. If it was fenced or in limbo, remember its
         id for a while so that adds are still refused."""
         handle = self._handles.pop(ledger_id, None)
-        if self._storage.is_fenced(ledger_id) or self._storage.is_limbo(ledger_id):
-            self._deleted[ledger_id] = self._runtime.now() + FENCED_AND_DELETED_SECONDS
-            while len(self._deleted) > MAX_FENCED_AND_DELETED:
-                del self._deleted[next(iter(self._deleted))]
+        if self.refuses_adds(ledger_id):
+            self._remember(ledger_id, FENCED_AND_DELETED_SECONDS)
         if handle is not None and handle.polls:
             self.on_polls_due(handle, None)
+
+    def refuses_adds(self, ledger_id: int) -> bool:
+        """Return whether adds to a stored ledger must be refused after its deletion."""
+        return self._storage.is_fenced(ledger_id) or self._storage.is_limbo(ledger_id)
+
+    def restore_fence(self, ledger_id: int, seconds: float) -> None:
+        """Refuse adds to a ledger that an earlier run deleted. Replay may have recreated it without its fence."""
+        if self._storage.ledger_exists(ledger_id):
+            self.fence_orphan(ledger_id)
+        else:
+            self._remember(ledger_id, seconds)
+
+    def _remember(self, ledger_id: int, seconds: float) -> None:
+        self._deleted[ledger_id] = self._runtime.now() + seconds
+        while len(self._deleted) > MAX_FENCED_AND_DELETED:
+            del self._deleted[next(iter(self._deleted))]
 
     def _refuse_deleted(self, ledger_id: int) -> None:
         if not self._deleted:

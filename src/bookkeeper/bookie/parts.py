@@ -10,6 +10,7 @@ from ..config import ServerConfiguration
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime, TaskScope
 from .checkpoint import Checkpointer
+from .deleted_fences import DeletedFences
 from .file_names import current, mark_name
 from .journal.journal import Journal
 from .journal.journals import Journals
@@ -53,6 +54,7 @@ class Parts:
     store_guard: StoreGuard
     generations: Generations
     stalls: StallWatch
+    deleted_fences: DeletedFences
 
 
 def build(
@@ -87,7 +89,8 @@ def build(
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
     own, paths = identity.bookie_id, [current(root) for root in directories.ledger]
     guard = StoreGuard(runtime, driver, own, paths, storage.ledger_set, ledgers.fence_orphan, storage.has_entries)
-    storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion, guard.keeps)
+    deleted = DeletedFences(runtime, paths, ledgers)
+    storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion, guard.keeps, deleted.save)
     context = Context(runtime, config, storage, journals, ledgers, state, stats, failed)
     service = RequestService(context, disks, checkpointer.flush)
     scope = TaskScope(runtime, "bookie", lambda _, error: failed(error))
@@ -96,7 +99,7 @@ def build(
     stalls = StallWatch(runtime, config, directories, pending, storage.cache_is_full, state.on_stall, failed)
     return Parts(
         driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard,
-        generations, stalls,
+        generations, stalls, deleted,
     )  # fmt: skip
 
 

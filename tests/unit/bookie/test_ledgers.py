@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from bookkeeper.bookie.deleted_fences import DeletedFences
 from bookkeeper.bookie.ledgers import (
     FENCED_AND_DELETED_SECONDS,
     MAX_FENCED_AND_DELETED,
@@ -272,3 +273,31 @@ def test_the_memory_of_deleted_ledgers_is_bounded(monkeypatch: pytest.MonkeyPatc
     assert ledgers.open(0, KEY).ledger_id == 0
     with pytest.raises(FencedAndDeletedError):
         ledgers.open(2, KEY)
+
+
+async def test_saved_fences_survive_a_failed_write_a_damaged_copy_and_replay_until_they_expire(tmp_path) -> None:
+    directories = [tmp_path / "a", tmp_path / "b"]
+
+    def start(wall_ms, stored=()):
+        ledgers, storage, clock = table()
+        clock.wall_ms, storage.set_fenced = lambda: wall_ms, storage.fenced.add
+        storage.keys = dict.fromkeys(stored, KEY)
+        (saved := DeletedFences(clock, [*map(str, directories)], ledgers)).load()
+        return ledgers, storage, saved
+
+    _, storage, saved = start(5, stored=(1, 2, 3))
+    storage.fenced |= {1, 2}
+    await saved.save([1, 2, 3])
+    for each in directories:
+        each.mkdir()
+    await saved.save([])
+    stored = (tmp_path / "a/DELETED_FENCES").read_bytes()
+    assert stored == b'{"v": 1, "passes": [[5, [1, 2]]]}\n2af0acec\n'
+    (tmp_path / "a/DELETED_FENCES").write_bytes(stored.replace(b"2]", b"3]"))
+
+    ledgers, *_ = start(1000, stored=[2])
+    with pytest.raises(FencedAndDeletedError):
+        ledgers.open(1, KEY)
+    assert [ledgers.open(each, KEY).fenced for each in (2, 3)] == [True, False]
+    ledgers, *_ = start(5 + int(FENCED_AND_DELETED_SECONDS) * 1000)
+    assert not ledgers.open(1, KEY).fenced

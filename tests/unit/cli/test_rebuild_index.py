@@ -12,6 +12,7 @@ from bookkeeper.bookie.repair import ledger_index
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.cli.settings import Sources
 from bookkeeper.metadata import LedgerMetadata
+from bookkeeper.metadata.bookie_records import BookieRecords
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.runtime.real import RealRuntime
 from tests.unit.cli.test_shell_files import KEY, write_journal
@@ -25,7 +26,8 @@ def in_storage(conf, work):
         storage = DbLedgerStorage(RealRuntime(), Sources(conf).load())
         await storage.open()
         try:
-            return work(storage)
+            result = work(storage)
+            return await result if asyncio.iscoroutine(result) else result
         finally:
             await storage.close()
 
@@ -80,3 +82,16 @@ def test_other_bookies_ledgers_are_packed_and_their_metadata_is_not_kept(conf, m
             assert storage.master_key(i) == master_key(b"rebuilt")
 
     in_storage(conf, check)
+
+
+@pytest.mark.parametrize("refilling", [False, True])
+def test_an_unfinished_refill_keeps_its_ledgers_in_limbo(conf, refilling):
+    conf.write_text(conf.read_text() + "dbStorage_reservedSpaceMb=1\n")
+    stamp(conf, IP)
+    in_store(conf, lambda driver: driver.ledgers.create(3, LedgerMetadata(3, 1, 1, 1, {0: (IP,)})))
+    in_storage(conf, lambda _: None)
+    if refilling:
+        in_store(conf, lambda driver: BookieRecords(driver).announce_refill(IP))
+    assert shell(conf, "rebuild-db-ledgers-index", "-f")[0] == 0
+    assert in_storage(conf, lambda storage: storage.is_limbo(3)) == refilling
+    assert in_storage(conf, lambda storage: storage.needs_integrity_check()) == refilling

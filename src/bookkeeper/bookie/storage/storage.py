@@ -113,6 +113,7 @@ class LedgerStorage:
         bookie_id: BookieId,
         may_delete: Callable[[], Awaitable[bool]] | None = None,
         keeps: Callable[[int], bool] = lambda _: False,
+        save_fences: Callable[[Sequence[int]], Awaitable[None]] | None = None,
     ) -> None:
         """Enable garbage collection of ledgers that were deleted from `metadata`. Call before `start`."""
 
@@ -130,6 +131,7 @@ class LedgerStorage:
             is_registered=metadata.registration.is_registered,
             keeps=keeps,
             is_restored=is_restored,
+            save_fences=save_fences,
         )
 
     def start(self) -> None:

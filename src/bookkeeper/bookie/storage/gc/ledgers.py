@@ -93,10 +93,12 @@ class LedgerCollector:
         is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
         keeps: Callable[[int], bool] = lambda _: False,
         is_restored: Callable[[], Awaitable[bool]] | None = None,
+        save_fences: Callable[[Sequence[int]], Awaitable[None]] | None = None,
     ) -> None:
         """Create the collector. `allowed` returns False while deleting is unsafe because the metadata store was rolled
         back, and `keeps` names exceptions to it. `is_registered` says whether another bookie is up, and
-        `is_restored` whether a restore is known or suspected."""
+        `is_restored` whether a restore is known or suspected. `save_fences` gets the ledgers about to be deleted."""
+        self._save_fences = save_fences
         self._is_restored = is_restored
         self._hurried = False
         self._early_from = float("-inf")
@@ -144,8 +146,11 @@ class LedgerCollector:
             self._early_from = ended + max(EARLY_SECONDS, EARLY_PAUSE_FACTOR * (ended - began))
         candidates = await self._select(await self._unlisted(), self._is_deleted)
         if not candidates or not await self._may_delete():
-            return
-        await asyncio.sleep(self._age_guard)
+            candidates = []
+        else:
+            await asyncio.sleep(self._age_guard)
+        if self._save_fences is not None:  # also without candidates, to repeat a failed write
+            await self._save_fences([*filterfalse(self._keeps, candidates)])
         for start in range(0, len(candidates), DELETE_AT_ONCE):
             if self.free_logs is not None and start and start % FREE_AFTER == 0:
                 await self.free_logs()

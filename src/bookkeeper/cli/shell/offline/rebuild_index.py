@@ -23,6 +23,7 @@ from ....bookie.storage.index.fences import Fence, PackedFences, distribute
 from ....bookie.storage.index.ledger_data import NEEDS_INTEGRITY_CHECK, LedgerData
 from ....bookie.storage.index.rebuild import rebuild_locations
 from ....config import ServerConfiguration
+from ....metadata.bookie_records import BookieRecords
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ....types import MAX_LEDGER_ID, LedgerState
@@ -92,7 +93,9 @@ def rebuild_db_ledgers_index(
             await bookie.check_stopped()
             check_mounts(runtime, config)
             named, packed = await _read_fences(bookie)
-        return await on_a_worker(runtime, "reading", partial(_rebuild, runtime, config, named, packed))
+            refilling = await BookieRecords(bookie.driver).refilling()
+            limbo = config.dataIntegrityChecking or bookie.identity.bookie_id in refilling
+        return await on_a_worker(runtime, "reading", partial(_rebuild, runtime, config, named, packed, limbo))
 
     found = execute_exclusively(config, work)
     if as_json:
@@ -132,6 +135,7 @@ def _rebuild(
     config: ServerConfiguration,
     named: Found,
     packed: Sequence[PackedFences],
+    limbo: bool,
     on_progress: Callable[[str], None],
 ) -> dict[str, Sequence[int]]:
     """Write a new ledgers index in each index directory, and return the ledger ids in each. Does blocking I/O."""
@@ -154,8 +158,8 @@ def _rebuild(
             index_path,
             options_of(runtime, config).ledgers,
             found,
-            limbo=config.dataIntegrityChecking,
-            flags=NEEDS_INTEGRITY_CHECK if config.dataIntegrityChecking and number == 0 else 0,
+            limbo=limbo,
+            flags=NEEDS_INTEGRITY_CHECK if limbo and number == 0 else 0,
             packed=packed[number],
         )
         only_packed = filterfalse(found.__contains__, packed[number].between(0, MAX_LEDGER_ID + 1))

@@ -1,0 +1,95 @@
+"""Saves the ids of fenced ledgers before garbage collection deletes them (spec bookie-storage §2.7).
+
+A writer can be paused while its ledger is recovered, replaced by compaction and collected. If a restart made the bookie
+forget the fence, that writer's adds would be acknowledged although no reader can see them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from ..record_format import RecordFormat, Style
+from ..runtime import Runtime
+from .ledgers import FENCED_AND_DELETED_SECONDS, MAX_FENCED_AND_DELETED, LedgerTable
+from .storage.gc.steps import in_steps
+
+log = logging.getLogger(__name__)
+
+NAME = "DELETED_FENCES"
+
+
+class _Pass(NamedTuple):
+    time_ms: int
+    ledgers: list[int]
+
+
+class _Record(NamedTuple):
+    passes: list[_Pass]
+
+
+_FORMAT = RecordFormat(_Record, "fences of deleted ledgers", Style.CHECKSUMMED, remedy="ignoring this copy")
+
+
+class DeletedFences:
+    """Keeps a copy of the list in each ledger directory."""
+
+    def __init__(self, runtime: Runtime, directories: Sequence[str], table: LedgerTable) -> None:
+        self._runtime = runtime
+        self._paths = [f"{directory}/{NAME}" for directory in directories]
+        self._table = table
+        self._times: dict[int, int] = {}  # ledger id -> time of deletion; oldest first
+        self._unsaved = False
+
+    def load(self) -> None:
+        """Restore the saved fences. Call after journal replay and before serving. Blocks."""
+        passes: list[_Pass] = []
+        for path in self._paths:
+            try:
+                if record := _FORMAT.decode_or_none(self._runtime.files.read_bytes(path), warn_about=path):
+                    passes += record.passes
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                log.warning("ignoring %s: %s", path, error)
+        now_ms = self._runtime.wall_ms()
+        for time_ms, ledger_ids in sorted(passes):
+            if (left := FENCED_AND_DELETED_SECONDS - max(now_ms - time_ms, 0) / 1000) > 0:
+                for ledger_id in ledger_ids:
+                    self._times[ledger_id] = min(time_ms, now_ms)
+                    self._table.restore_fence(ledger_id, left)
+
+    async def save(self, doomed: Sequence[int]) -> None:
+        """Durably add the fenced ones among these ledgers. After a failed write, the next call tries again."""
+        now_ms = self._runtime.wall_ms()
+        async for part in in_steps(doomed):
+            for ledger_id in filter(self._table.refuses_adds, part):
+                self._times.pop(ledger_id, None)
+                self._times[ledger_id], self._unsaved = now_ms, True
+        if not self._unsaved:
+            return
+        oldest = now_ms - FENCED_AND_DELETED_SECONDS * 1000
+        self._times = dict(each for each in [*self._times.items()][-MAX_FENCED_AND_DELETED:] if each[1] > oldest)
+        worker = self._runtime.workers("deleted-fences")
+        try:
+            self._unsaved = not await worker.submit(self._write, dict(self._times))
+        finally:
+            await worker.close()
+
+    def _write(self, times: dict[int, int]) -> bool:
+        """Return whether all copies were written. A full disk must not stop garbage collection."""
+        passes: dict[int, list[int]] = {}
+        for ledger_id, time_ms in times.items():
+            passes.setdefault(time_ms, []).append(ledger_id)
+        data, written = _FORMAT.encode(_Record([_Pass(*each) for each in passes.items()])), True
+        for path in self._paths:
+            try:
+                self._runtime.files.write_atomically(path, data)
+            except OSError as error:
+                log.warning("cannot write %s, will retry: %s", path, error)
+                written = False
+                with suppress(OSError):
+                    self._runtime.files.unlink(f"{path}.tmp")
+        return written
