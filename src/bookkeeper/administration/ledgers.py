@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -9,13 +10,17 @@ from functools import partial
 
 from ..autorecovery.diagnosis import Findings, Verdict, collect_findings, judge
 from ..autorecovery.manual import stores_entries
+from ..client.deletion import NOT_FENCED, OF_A_STREAM, fence_segment, is_open_segment
 from ..client.store import Calls, OwnerLoop, StoreLedgers
+from ..doctor.wording import examples
 from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError, StalePlanError
-from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
+from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata, same_ledger
 from ..metadata.update import remove_ledger
 from ..metadata.walking import records
 from ..types import BookieId
 from .context import Operations, check_range, check_type, listed, operation
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,16 +105,27 @@ class Ledgers(Operations):
             except NoSuchLedger as error:
                 if not missing_ok:
                     raise NoSuchLedgerOnMetadataError(str(error), ledger_id=ledger_id) from error
+        known = [each for each in found.values() if each is not None]
+        if segments := [str(each.ledger_id) for each in known if STREAM_MARK in each.custom_metadata]:
+            log.warning(OF_A_STREAM, examples(segments))
+        if unclosed := [str(each.ledger_id) for each in known if not (each.closed or is_open_segment(each))]:
+            log.warning("ledger %s: still open; a running writer does not notice the deletion", examples(unclosed))
         return DeletionPlan(found)
 
     @operation
     async def delete(self, plan: DeletionPlan) -> None:
         """Delete the planned ledgers. Bookies reclaim the space at a later garbage collection.
 
+        The writer of a stream's segment is fenced first, unless the connection is `metadata_only`.
         Raises `StalePlanError`, and stops, at an id that now belongs to a different ledger.
         """
         check_type("the plan", plan, DeletionPlan)
         for ledger_id, planned in plan.ledgers.items():
+            if is_open_segment(planned):
+                if (client := self._context.connected_client) is None:
+                    log.warning(NOT_FENCED, ledger_id, "the connection is metadata_only")
+                else:
+                    await fence_segment(client.context, ledger_id)
             if not await remove_ledger(self._driver.ledgers, ledger_id, partial(_is_planned, planned)):
                 raise StalePlanError(f"ledger {ledger_id} was created while this command ran, so it is kept")
 

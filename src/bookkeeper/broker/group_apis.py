@@ -279,6 +279,8 @@ class GroupApis:
             group = coordinator.stored.get(group_id, StoredGroup())
             offsets, with_epoch = dict(group.offsets), set(group.with_epoch)
             await coordinator.durable()
+            if offsets:
+                await self._cluster.leader_epoch.catch_up()  # a segment may just have been dropped
             if not all(self._is_valid(key, committed) for key, committed in offsets.items()):
                 await self._cluster.refresh()  # an offset that only looks void would reset the consumer
             results = dict.fromkeys(wanted, none) | {key: none | {"error_code": code} for key, code in denied.items()}

@@ -20,6 +20,7 @@ from typing import Annotated, Any
 import typer
 
 from ..client.client import RESERVED, BookKeeper
+from ..client.deletion import is_open_segment
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, IllegalOpError, NoSuchLedgerOnMetadataError, NotEnoughBookiesError
@@ -433,7 +434,8 @@ def delete(
     plan = administer(target, lambda admin: admin.ledgers.plan_delete(ledger_ids))
     if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
-    administer(target, lambda admin: admin.ledgers.delete(plan))
+    access = Access.ADMIN if any(map(is_open_segment, plan.ledgers.values())) else Access.METADATA
+    administer(target, lambda admin: admin.ledgers.delete(plan), access)
     if as_json:
         print_json({"deleted": ledger_ids})
 

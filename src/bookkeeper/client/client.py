@@ -73,6 +73,7 @@ from .arguments import (
     custom_metadata_of,
 )
 from .context import ClientContext
+from .deletion import OF_A_STREAM, fence_segment
 from .deprecated import HidesInternals, recover_argument
 from .opening import Opening
 from .placement.absent import AbsentBookies
@@ -657,12 +658,15 @@ class BookKeeper(HidesInternals, internal="context"):
     async def delete_ledger(self, ledger_id: int) -> None:
         """Delete a ledger, if it exists. Bookies reclaim its space at a later garbage collection.
 
-        Open handles may keep working until then. Raises `IncorrectParameterError` for a negative id.
+        Open handles may keep working until then, but the writer of a stream's segment is fenced. Raises
+        `IncorrectParameterError` for a negative id.
         """
         check_integer("the ledger id", ledger_id)
         if ledger_id < 0:
             raise IncorrectParameterError(f"{ledger_id} is not a valid ledger id")
         self._check_open()
+        if await self._metadata(fence_segment(self.context, ledger_id), ledger_id):
+            log.warning(OF_A_STREAM, ledger_id)
         await self._metadata(self._driver.ledgers.remove(ledger_id, ANY), ledger_id)
 
     async def list_ledgers(self) -> AsyncGenerator[int, None]:

@@ -404,6 +404,10 @@ class ClientStore:
     async def next_ledger_id(self) -> int:
         return await self._calls.make(self.unwrapped.restores.next_id(), "reading the ledger id counter")
 
+    async def skip_ledger_ids(self) -> None:
+        """Move the ledger id counter to a new block, as a restore does."""
+        await self._calls.make(self.unwrapped.restores.skip_ids(0), "moving the ledger id counter")
+
     async def gc_suspended(self) -> bool:
         """Whether the bookies' garbage collection is suspended because the metadata store was restored from a
         backup."""

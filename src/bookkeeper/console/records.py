@@ -44,12 +44,15 @@ async def page(runtime: Runtime, namespace: Namespace, name: str, start: str, qu
     async with reader:
         found, scanned, last = await _search(runtime, reader, query.casefold())
         following = reader.position if last is None else last.position.next()
-    has_older = not query and await namespace.count(name, until=found[0].position if found else following) > 0
+    has_older = (
+        not query
+        and await namespace.count(name, until=found[0].position if found else following, recover_abandoned=False) > 0
+    )
     older = None
     if has_older:
         previous = await start_before(namespace, name, found[0], PAGE_SIZE) if found else None
         older = f"last:{PAGE_SIZE}" if previous is None else f"sequence:{previous.sequence_id}"
-    remaining = await namespace.count(name, following)
+    remaining = await namespace.count(name, following, recover_abandoned=False)
     return {
         "name": name,
         "records": [describe(record, VALUE_BYTES) for record in found],

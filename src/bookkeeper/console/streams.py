@@ -103,7 +103,7 @@ class Streams:
             "open": is_open,
             "writes": "" if info.owner is None else await self._writes(namespace, info, is_open),
             "records": info.records,
-            "count": await part(namespace.count(info.name)),
+            "count": await part(namespace.count(info.name, recover_abandoned=False)),
             "segment_count": info.segment_count,
             "offloaded_count": info.offloaded_count,
         }
@@ -183,7 +183,7 @@ async def _positions(namespace: Namespace, name: str) -> list[tuple[DLSN, str]]:
 
 async def _largest_lag(namespace: Namespace, name: str) -> int | None:
     positions = await _positions(namespace, name)
-    return await namespace.count(name, positions[0][0]) if positions else None
+    return await namespace.count(name, positions[0][0], recover_abandoned=False) if positions else None
 
 
 async def _subscribers(namespace: Namespace, name: str) -> dict[str, Any]:
@@ -191,7 +191,7 @@ async def _subscribers(namespace: Namespace, name: str) -> dict[str, Any]:
         return {
             "name": subscriber,
             "position": position_text(position),
-            "lag": await part(namespace.count(name, position)),
+            "lag": await part(namespace.count(name, position, recover_abandoned=False)),
         }
 
     positions = await _positions(namespace, name)
@@ -202,7 +202,7 @@ async def _subscribers(namespace: Namespace, name: str) -> dict[str, Any]:
 async def _latest(namespace: Namespace, name: str) -> list[dict[str, Any]]:
     """The last records, newest first."""
     try:
-        last = await namespace.last(name)
+        last = await namespace.last(name, recover_abandoned=False)
     except StreamEmptyError:
         return []
     start: DLSN | SequenceId = DLSN(last.segment, max(0, last.entry - LATEST_RECORDS), 0)

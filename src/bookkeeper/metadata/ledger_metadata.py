@@ -14,6 +14,9 @@ CURRENT_FORMAT_VERSION = 3
 LOST_ENTRIES = "bookkeeper.lost-entries"
 """The only key of the custom metadata that changes after a ledger's creation (`lost_entries`)."""
 
+STREAM_MARK = "bookkeeper.stream.mark"
+"""The key of the custom metadata that the ledgers of streams have."""
+
 
 @dataclass(frozen=True, slots=True)
 class LedgerMetadata:

@@ -10,10 +10,11 @@ from typing import Self
 
 from ..client.arguments import LedgerShape
 from ..client.client import BookKeeper
+from ..client.deletion import fence_segment
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerAdvWriter, LedgerWriter
 from ..errors import BKError, NoSuchLedgerOnMetadataError
-from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
 from ..metadata.update import remove_ledger
 from ..types import DigestType, Quorums, WriteFlag
 from .clock import ClusterClock
@@ -27,7 +28,7 @@ DIGEST = DigestType.CRC32
 MAX_TRAILING_CONTROLS = 8
 """Control entries that may follow a segment's last user record."""
 
-MARK = "bookkeeper.stream.mark"
+MARK = STREAM_MARK
 """The key in a ledger's custom metadata that ties it to its intent record (`intents`) or staging token."""
 
 LedgerCheck = Callable[[LedgerMetadata], bool]
@@ -182,6 +183,10 @@ class StreamLedgers:
             return True
         self.check_open()
         return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, check), ledger_id)
+
+    async def fence(self, ledger_id: int) -> None:
+        """Fence the writer of a segment that is about to be deleted. It may not know that it has lost the lock."""
+        await self._client._metadata(fence_segment(self._client.context, ledger_id), ledger_id)
 
     async def close(self, ledger: LedgerWriter) -> None:
         """Close a ledger's writer, and only log a failure."""

@@ -243,22 +243,34 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
         stream = await self._stream(name)
         return await first_record(stream.history)
 
-    async def last(self, name: str) -> Record:
-        """Return the newest visible record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
-        stream = await self._stream(name)
+    async def last(self, name: str, *, recover_abandoned: bool = True) -> Record:
+        """Return the newest visible record. Raises `StreamEmptyError`, `StreamNotFoundError`.
+
+        - `recover_abandoned`: as for `open_reader`.
+        """
+        stream = await self._for_query(name, recover_abandoned)
         return await last_record(stream.history)
 
-    async def count(self, name: str, start: DLSN | str = EARLIEST, until: DLSN | str | None = None) -> int:
+    async def count(
+        self,
+        name: str,
+        start: DLSN | str = EARLIEST,
+        until: DLSN | str | None = None,
+        *,
+        recover_abandoned: bool = True,
+    ) -> int:
         """Count the retained, visible records from `start` to before `until`.
+
+        - `recover_abandoned`: as for `open_reader`.
 
         Reads only the entries at both ends. Raises `StreamNotFoundError`; `SegmentFormatError` for an invalid position.
         """
         end = None if until is None else checked_position(until)
-        stream = await self._stream(name)
+        stream = await self._for_query(name, recover_abandoned)
         return await count_records(stream.history, checked_position(start), end)
 
-    async def lag(self, name: str, subscriber: str) -> int:
-        """Return how many retained, visible records a subscriber has not acknowledged.
+    async def lag(self, name: str, subscriber: str, *, recover_abandoned: bool = True) -> int:
+        """Return how many retained, visible records a subscriber has not acknowledged, as `count` does.
 
         Raises `StreamNotFoundError`; `IncorrectParameterError` for an unknown subscriber.
         """
@@ -266,7 +278,7 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
         positions = await self.subscriptions(name).list()
         if subscriber not in positions:
             raise IncorrectParameterError(f"stream {name} has no subscriber {subscriber}")
-        return await self.count(name, positions[subscriber] or EARLIEST)
+        return await self.count(name, positions[subscriber] or EARLIEST, recover_abandoned=recover_abandoned)
 
     async def position_for(self, name: str, *, txid: int | None = None, time: datetime | None = None) -> DLSN:
         """Return the position of the first record at or after `txid` or `time`, else the end of the stream.
@@ -518,6 +530,12 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
 
     async def _stream(self, name: str) -> Stream:
         return await Stream.load(self.context, name)
+
+    async def _for_query(self, name: str, recover: bool) -> Stream:
+        stream = await self._stream(name)
+        if recover and self.context.federation is None:
+            await stream.abandoned().try_recover()
+        return stream
 
     async def _writable(self, name: str) -> Stream:
         self.context.check_writable()

@@ -75,10 +75,10 @@ async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> St
     if not start.count:
         return LATEST
     try:
-        last = await namespace.last(name)
+        last = await namespace.last(name, recover_abandoned=False)
     except StreamEmptyError:
         return EARLIEST
-    if await namespace.count(name, until=last.position.next()) <= start.count:
+    if await namespace.count(name, until=last.position.next(), recover_abandoned=False) <= start.count:
         return EARLIEST
     if last.sequence_id + 1 < start.count:
         raise IncorrectParameterError(

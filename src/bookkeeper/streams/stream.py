@@ -28,6 +28,7 @@ from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
+from .names.paths import KAFKA
 from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
@@ -126,7 +127,13 @@ class Stream:
         """Take the lock and complete the segments that a failed writer left open."""
         store = self.segments.owned(await self.lock(lock_timeout))
         store.windowed = True
-        on_drop = partial(self.context.tree.make, self.paths.reused)
+
+        async def on_drop() -> None:
+            context = self.context
+            await context.tree.make(self.paths.reused)
+            if await context.tree.get(f"{context.path}/{KAFKA}", fresh=True) is not None:
+                await context.client.context.driver.skip_ledger_ids()  # a new record epoch (spec broker §3.4)
+
         try:
             await recover_stream(store, self.context.runtime.wall_ms(), drop_missing=drop_missing, on_drop=on_drop)
         finally:
@@ -142,15 +149,20 @@ class Stream:
         """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
         context = self.context
         checks: dict[int, LedgerCheck] = {}
+        unfinished: set[int] = set()
         leftovers = Leftovers(context.tree, self.paths, context.ledgers)
 
         def ledger_of(data: bytes) -> int:
             segment = decode_segment(data)
             ledger_id = segment.ledger_id if segment.survivors is None else segment.survivors.ledger_id
             checks[ledger_id] = stores(segment)
+            if not segment.completed:
+                unfinished.add(ledger_id)
             return ledger_id
 
         async def delete_ledger(ledger_id: int) -> None:
+            if ledger_id in unfinished:
+                await context.ledgers.fence(ledger_id)
             if ledger_id != NO_LEDGER:
                 await context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused))
 

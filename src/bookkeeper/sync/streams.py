@@ -195,9 +195,9 @@ class Namespace(ClosedAtExit, Blocking):
         """Return the oldest retained record."""
         return self._call(self._namespace.first(name), timeout)
 
-    def last(self, name: str, *, timeout: float | None = None) -> Record:
+    def last(self, name: str, *, recover_abandoned: bool = True, timeout: float | None = None) -> Record:
         """Return the newest visible record."""
-        return self._call(self._namespace.last(name), timeout)
+        return self._call(self._namespace.last(name, recover_abandoned=recover_abandoned), timeout)
 
     def count(
         self,
@@ -205,14 +205,15 @@ class Namespace(ClosedAtExit, Blocking):
         start: DLSN | str = EARLIEST,
         until: DLSN | str | None = None,
         *,
+        recover_abandoned: bool = True,
         timeout: float | None = None,
     ) -> int:
         """Count the retained, visible records from `start` to before `until`."""
-        return self._call(self._namespace.count(name, start, until), timeout)
+        return self._call(self._namespace.count(name, start, until, recover_abandoned=recover_abandoned), timeout)
 
-    def lag(self, name: str, subscriber: str, *, timeout: float | None = None) -> int:
+    def lag(self, name: str, subscriber: str, *, recover_abandoned: bool = True, timeout: float | None = None) -> int:
         """Return how many retained, visible records a subscriber has not acknowledged."""
-        return self._call(self._namespace.lag(name, subscriber), timeout)
+        return self._call(self._namespace.lag(name, subscriber, recover_abandoned=recover_abandoned), timeout)
 
     def position_for(
         self, name: str, *, txid: int | None = None, time: datetime | None = None, timeout: float | None = None

@@ -404,6 +404,38 @@ async def test_a_partition_forgets_the_records_of_a_dropped_segment(k, native, m
     assert ["t/0 has lost records below offset 4" in each for each in warnings] == [True]
 
 
+@pytest.mark.parametrize("restart", [False, True])
+@simulated(brokers=2)
+async def test_a_group_reads_the_records_that_reuse_dropped_offsets(k, restart):
+    await k.create(partitions=2)
+    await k.send(b"kept")
+    await k.send(b"other", partition=1), await k.commit(1, partition=1)
+    for _ in range(2):
+        await k.restart()
+        first = await k.send(b"lost", b"lost")
+        await k.commit(await k.offset())
+        await k.ns.client.delete_ledger((await k.ns.info("t/0")).segments[-1].ledger_id)
+        await k.ns.recover("t/0", drop_missing=True, lock_timeout=60)
+        assert await k.committed() == first
+        assert await k.send(*numbers(0, 9)) == first
+        if restart:
+            await k.restart()
+        assert await k.values(start=await k.committed()) == numbers(0, 9)
+        assert await k.committed(partition=1) == 1
+
+
+@simulated()
+async def test_a_new_epoch_rewinds_no_group_to_the_end_that_stream_readers_see(k):
+    await k.create()
+    await k.send(b"a"), await k.commit(1)
+    await k.ns.client.context.driver.skip_ledger_ids()
+    await asyncio.sleep(11)
+    await k.send(b"b")
+    committed = {"partition_index": 0, "committed_offset": 2, "committed_leader_epoch": 0}
+    await k.call("OffsetCommit", group_id="g", topics=[{"name": "t", "partitions": [committed]}])
+    assert await k.committed() == 2
+
+
 @simulated()
 async def test_a_new_codec_or_schema_applies_to_an_open_partition(k):
     await k.ns.create("t")

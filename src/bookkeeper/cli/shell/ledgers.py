@@ -15,6 +15,7 @@ import typer
 
 from ...administration import Admin
 from ...autorecovery.checker import digest_of
+from ...client.deletion import is_open_segment
 from ...client.reads.replicas import Copy, CopyStatus, Replicas
 from ...errors import CorruptMetadata
 from ...metadata.formats.ledger import parse, serialize
@@ -208,7 +209,8 @@ def deleteledger(
     target = announce(cluster, f"ledger {ledger_id}")
     plan = administer(target, lambda admin: admin.ledgers.plan_delete([ledger_id], missing_ok=True))
     confirm_on_terminal(f"Are your sure to delete Ledger : {ledger_id}?", force)
-    administer(target, lambda admin: admin.ledgers.delete(plan))
+    access = Access.ADMIN if any(map(is_open_segment, plan.ledgers.values())) else Access.METADATA
+    administer(target, lambda admin: admin.ledgers.delete(plan), access)
     if as_json:
         print_json({"ledger": ledger_id, "deleted": True})
 

@@ -209,9 +209,7 @@ def recover(
     at.run(work, doing=f"recovering {name}")
     print_notice(f"recovered {at.describe(name)}")
     if drop_missing:
-        print_notice(
-            "new records reuse the offsets of dropped ones: reset any Kafka consumer groups that read this stream"
-        )
+        print_notice("new records reuse the offsets of dropped ones: see 'After a lost segment' in docs/broker.md")
 
 
 def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:

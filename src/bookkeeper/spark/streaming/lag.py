@@ -29,7 +29,7 @@ async def records_behind(namespace: Namespace, progress: Mapping[str, Any]) -> d
             start = reached.positions.get(name)
             try:
                 first = DLSN(*start) if start is not None else (await namespace.info(name)).segments[0].first
-                found[name] = await namespace.count(name, first, DLSN(*end))
+                found[name] = await namespace.count(name, first, DLSN(*end), recover_abandoned=False)
             except (StreamNotFoundError, IndexError):
                 continue
     return found

@@ -50,6 +50,9 @@ RENAMING = b"renaming "
 RETIRED_NAMES = 16_384
 """Bounds the records of retired names. A collision only tags the positions of a stream that does not need it."""
 
+KAFKA = ".kafka"
+"""The directory of a namespace's topics and brokers."""
+
 INPROGRESS = "inprogress_"
 COMPLETED = "logrecs_"
 

@@ -36,9 +36,9 @@ from .groups import (
     removal_change,
     replay,
 )
-from .offsets import Progress, end_offset, epoch_of, group_progress, groups_lag, start_offset
+from .offsets import VISIBLE_AFTER_SECONDS, Progress, end_offset, epoch_of, group_progress, groups_lag, start_offset
 from .topic import OFFSETS_TOPIC, Topic
-from .topic_admin import VISIBLE_AFTER_SECONDS, topic_not_found
+from .topic_admin import topic_not_found
 
 ResetTarget = Literal["earliest", "latest"] | int | datetime
 

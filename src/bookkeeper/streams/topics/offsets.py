@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -19,6 +20,9 @@ from .groups import CommittedOffset, StoredGroup, StoredMember, TopicPartition
 from .topic import Topic
 
 MAX_EPOCH = (1 << 31) - 1
+
+VISIBLE_AFTER_SECONDS = 0.5
+"""How long a broker's newest record, such as a group's change, may take to become visible to stream readers."""
 
 
 class Offsets(NamedTuple):
@@ -88,10 +92,14 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
     records that it had consumed, return the first lost offset, because new records reuse those offsets."""
     if committed.leader_epoch >= epoch:
         return committed.offset
-    history = (await Stream.load(namespace.context, stream)).history
+    history = (loaded := await Stream.load(namespace.context, stream)).history
     segments = await history.with_sequence_ids(await history.ends())
-    end = await end_of_epoch(history, segments, committed.leader_epoch, epoch)
-    return min(committed.offset, await end_offset(history, segments) if end is None else end)
+    if (end := await end_of_epoch(history, segments, committed.leader_epoch, epoch)) is None:
+        end = await end_offset(history, segments)
+        if end < committed.offset and segments and not segments[-1].completed and await loaded.owner():
+            await asyncio.sleep(VISIBLE_AFTER_SECONDS)  # consumers get records before stream readers do
+            end = await end_offset(history, segments)
+    return min(committed.offset, end)
 
 
 async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:

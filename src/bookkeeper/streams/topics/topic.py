@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 from ...errors import StreamMetadataError
 from ...record_format import RecordFormat, Style
+from ..names.paths import KAFKA
 from .errors import InvalidTopicError
 
-DIRECTORY = ".kafka"
+DIRECTORY = KAFKA
 NO_LEADER = -1
 
 OFFSETS_TOPIC = "__consumer_offsets"

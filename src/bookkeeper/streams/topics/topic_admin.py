@@ -15,11 +15,8 @@ from .configs import checked_configs
 from .errors import TopicExistsError, TopicNotFoundError
 from .groups import read_groups
 from .members import Node, read_brokers
-from .offsets import partition_offsets
+from .offsets import VISIBLE_AFTER_SECONDS, partition_offsets
 from .topic import Configs, Topic
-
-VISIBLE_AFTER_SECONDS = 0.5
-"""How long a group's newest change may take to become visible to readers of the offsets topic."""
 
 
 @dataclass(frozen=True, slots=True)
