@@ -2,13 +2,15 @@
 
 import gzip
 import os
+import time
+from types import SimpleNamespace
 
 import pytest
 
 pytest.importorskip("pyspark")
 
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import scanning
+from bookkeeper.spark.jobs.ingestion import scanning, writers
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from tests.support.ingest_folder import Folder, rows, text
 
@@ -154,3 +156,29 @@ def test_a_partial_copy_that_cannot_be_compared_is_reported(folder):
     assert "b begins like a" in folder.run({"a": text(0, 10), "b": text(0, 8)}, cleanSource="delete")
     assert "c begins like b" in folder.run({"c": text(0, 6)})
     assert len(folder.rows) == 24
+
+
+def test_an_open_file_is_not_cleaned_however_long_its_writer_pauses(folder):
+    with (path := folder.source / "log").open("w") as writer:
+        if writers.has_writer(str(path)) is None:
+            pytest.skip("this file system has no leases")
+        print(text(0, 10), end="", file=writer, flush=True)
+        os.utime(path, (1e9, 1e9))
+        assert "log is kept for now" in folder.run(cleanSource="delete")
+        writer.write(text(10, 20))
+    folder.run(cleanSource="delete", settleTime="0")
+    assert (folder.rows, folder.names) == (rows(0, 20), [])
+
+
+def test_a_run_waits_before_it_cleans_files_whose_writers_are_unknown(folder, monkeypatch):
+    def sleep(seconds):
+        folder.write({"busy": text(0, 2)})
+        clock.time = lambda: time.time() + seconds
+
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=sleep)
+    monkeypatch.setattr("bookkeeper.spark.jobs.ingest.time", clock)
+    monkeypatch.setattr(writers, "LOCAL_FILE_SYSTEMS", ())
+    folder.run({"busy": text(0, 1), "done": text(2, 3)}, cleanSource="delete")
+    assert folder.names == ["busy"]
+    folder.run()
+    assert sorted(folder.rows) == rows(0, 3)

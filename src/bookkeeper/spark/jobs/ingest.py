@@ -49,6 +49,7 @@ from .ingestion.rotation import natural_key
 from .ingestion.rule import Classification, Delivery, FileRecord, FileState, Rule, upgraded
 from .ingestion.scanning import CHANGED, PROBLEM, Scanner
 from .ingestion.schema_change import SchemaChange
+from .ingestion.writers import has_writer
 from .running import JobProgress, OnProgress, dataframe_job, spark_errors
 
 log = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ T = TypeVar("T")
 FORMATS = ("text", "json", "csv", "parquet", "orc", "jdbc")
 """The input formats of ingest. The first is the default."""
 GROWN_SETTLE_SECONDS = 60.0
-"""How long the unterminated last line of a growing file is held back."""
+"""How long the unterminated last line of a growing file is held back, and a file with unknown writers is kept."""
 LISTINGS = 5
 """How often a run lists logs that are rotated while it examines them."""
 CHOOSE_KIND = (
@@ -243,6 +244,7 @@ class Run:
 
     def __init__(self, spark: SparkSession, plan: IngestPlan, settle: float = 0) -> None:
         self._spark, self._plan, self._settle, self._started = spark, plan, settle, time.monotonic()
+        self._quiet_at = 0.0  # when the files with unknown writers will have settled
         self.report = IngestReport(0, 0, 0)
         self.logged: set[str] = set()
         self._writing = _write_options(plan)
@@ -374,7 +376,11 @@ class Run:
                 self._call(lambda namespace: namespace.create(self._plan.stream, exist_ok=True))
             checkpoint.commit(batch)
             self.count(len(files), *counts, change)
-            self._clean(checkpoint, {each.id: each.file for each in files}, lambda file, _: self._listing.clean(file))
+            if self._options.clean_source != "off":
+                stored = {each.id: each.file for each in files}
+                self._clean(
+                    checkpoint, stored, lambda file, _: not self._may_be_open(file) and self._listing.clean(file)
+                )
             done += sum(each.size for each in files)
             if on_progress is not None:
                 total = sum(each.size for each in self._found.deliveries)
@@ -383,7 +389,19 @@ class Run:
                 return
         self._note(checkpoint)
         if self._options.clean_source != "off":
+            if stop is None:  # the next delivery may need the names
+                time.sleep(max(self._quiet_at - time.time(), 0))
             self._clean_leftovers(checkpoint)
+
+    def _may_be_open(self, file: SourceFile) -> bool:
+        """Return whether a writer may have a file open. If that is unknown, it counts as open until it has settled."""
+        if (location := locate(file.address)).is_s3:
+            return False
+        is_open = has_writer(location.plain_path) if location.is_local else None
+        if is_open is None and self._is_unsettled(file, True):
+            self._quiet_at = max(self._quiet_at, file.modified / 1000 + GROWN_SETTLE_SECONDS + 1)
+            return True
+        return bool(is_open)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
         """Apply the option `cleanSource` to files that earlier runs ingested but did not delete or archive.
@@ -396,6 +414,9 @@ class Run:
 
         def clean(file: SourceFile, known: FileRecord) -> bool:
             try:
+                if file.has_changed() or self._may_be_open(file):
+                    warnings.append(f"{file.name} is kept for now, because it may still be written to")
+                    return False
                 if scanner.survey(file).whole.digest == known.digest:
                     return self._listing.clean(file)
                 warnings.append(f"{file.name} is kept: its content is not what was stored; touch it to have it read")
