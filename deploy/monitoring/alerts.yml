@@ -243,6 +243,13 @@ groups:
           summary: "{{ $labels.api }} requests keep failing on {{ $labels.instance }}"
           description: "Bookies are unavailable, or another writer holds a partition. See the broker's log."
 
+      - alert: BookKeeperConsumerOutOfRange
+        expr: sum by (job, instance) (increase(broker_partition_errors_total{api="Fetch",error="OFFSET_OUT_OF_RANGE"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer has fetched an offset outside the log on {{ $labels.instance }}"
+          description: "It may have missed deleted records. The broker's log names them."
+
       - alert: BookKeeperTopicCompactionFails
         expr: broker_uncleanable_partitions > 0
         for: 15m

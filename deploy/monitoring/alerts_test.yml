@@ -472,3 +472,17 @@ tests:
             exp_annotations:
               summary: "The group g is far behind in t"
               description: "Add consumers before retention deletes unread records. See `bookkeeper group info`."
+
+  - interval: 1m
+    input_series:
+      - series: broker_partition_errors_total{job="bookkeeper",instance="k1",api="Fetch",error="OFFSET_OUT_OF_RANGE"}
+        values: 0+0x4 1+0x9
+    alert_rule_test:
+      - {alertname: BookKeeperConsumerOutOfRange, eval_time: 4m, exp_alerts: []}
+      - alertname: BookKeeperConsumerOutOfRange
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: k1}
+            exp_annotations:
+              summary: "A consumer has fetched an offset outside the log on k1"
+              description: "It may have missed deleted records. The broker's log names them."

@@ -150,9 +150,11 @@ def test_doctor_reports_a_lost_segment_and_then_the_groups_past_the_end():
         found = findings(uri)
         assert "segment-ledger-missing" not in found
         assert "in t:0 (at 2, end 0)" in found["consumer-past-end"][1]
+        assert send(cluster.bootstrap_servers, "t", [(None, b"new", [], 0)] * 3) == [0, 1, 2]
         with closing(confluent_consumer(cluster.bootstrap_servers, GROUP)) as consumer:
-            consumer.commit(offsets=[ck.TopicPartition("t", 0, 0)], asynchronous=False)
-        wait_until(lambda: "consumer-past-end" not in findings(uri), "the reset is stored")
+            consumer.subscribe(["t"])
+            assert consumer.poll(60).offset() == 0
+        wait_until(lambda: "consumer-past-end" not in findings(uri), "the group is within the log")
 
 
 @pytest.mark.long

@@ -301,12 +301,13 @@ def test_doctor_says_that_a_lone_machine_has_all_copies_and_when_they_can_be_spr
             return {each.name: each.severity for each in run_checks(await op.do(inspect_cluster(op.bk)))}
 
         await closed_ledgers(s, 1, entries=2)
-        assert await findings() == {"no-auditor": Severity.NOTE, "few-machines": Severity.NOTE}
+        notes = dict.fromkeys(("no-auditor", "no-backup"), Severity.NOTE)
+        assert await findings() == {**notes, "few-machines": Severity.NOTE}
         await join(s, "b")
         await join(s, "c")
-        assert await findings() == {"no-auditor": Severity.NOTE, "shared-machine": Severity.WARNING}
+        assert await findings() == {**notes, "shared-machine": Severity.WARNING}
         await stop(s, "c")
-        assert (await findings()).keys() == {"no-auditor", "too-few-machines", "lost-bookies"}
+        assert (await findings()).keys() == {*notes, "too-few-machines", "lost-bookies"}
 
     on_machines("aaa", scenario, LONE)
 

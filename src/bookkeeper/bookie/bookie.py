@@ -560,6 +560,8 @@ class Bookie:
             scrubber = Scrubber(self._runtime, self._config, context, repairer)
             self.settings.follow(scrubber.reconfigure)
             parts.scope.spawn(scrubber.run(), name="scrubber")
+        else:
+            log.info("the scrubber is off, so only reads find damaged entries: set localScrubInterval")
 
     def _serve(self, parts: Parts, reclaimer: SpaceReclaimer) -> None:
         """Start background monitoring and serve requests. First write the DIRTY marker, which a crash leaves behind."""

@@ -266,15 +266,23 @@ class Coordinator:
             latest = max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
             if name not in self.groups and (latest < oldest or not group.offsets):
                 if group.offsets:
-                    log.info("deleting group %r, which has been unused for offsets.retention.minutes", name)
+                    self._log_expiry(name, [*group.offsets])
                 self.delete(name)
 
     def _expire_offsets(self, name: str, topics: set[str], oldest: float) -> None:
         offsets = self.stored[name].offsets
         if old := [key for key, committed in offsets.items() if key[0] in topics and committed.time_ms < oldest]:
-            names = ", ".join(sorted({topic for topic, _ in old}))
-            log.info("deleting the expired offsets of group %r in %s, which it no longer consumes", name, names)
+            self._log_expiry(name, old)
             self.append(removal_change(name, old))
+
+    def _log_expiry(self, name: str, partitions: list[tuple[str, int]]) -> None:
+        offsets = self.stored[name].offsets
+        log.warning(
+            "deleting the offsets that group %r has not used for offsets.retention.minutes; `bookkeeper group reset` "
+            "can restore them: %s",
+            name,
+            ", ".join(f"{topic}:{index}={offsets[topic, index].offset}" for topic, index in sorted(partitions)),
+        )
 
 
 class Coordinators:

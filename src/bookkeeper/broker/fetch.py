@@ -178,6 +178,7 @@ class _Fetch:
         if cursor.offset == records.end or not records.loaded:
             return False
         if cursor.offset < records.start:
+            partition.report_missed(cursor.offset)
             return self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
         while cursor.offset < records.end and (limit := self._limit(cursor)) > 0:
             cached = self._cache.get(records.key, cursor.offset) if cursor.offset >= records.compacted_end else None
@@ -226,6 +227,7 @@ class _Fetch:
         with suppress(BookKeeperError):
             await partition.log.refresh()
         if cursor.offset < partition.log.start:  # retention has deleted the segment meanwhile
+            partition.report_missed(cursor.offset)
             self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
             return
         if partition.stopped is None:

@@ -118,6 +118,7 @@ class Partition:
         self._recovery.started()
         self.was_written = False
         """Whether a producer has sent it a batch."""
+        self._next_miss_report = self.opened_at
         self._writer_expected = False
         self._tried_writer = False
         """Whether it has tried to open a writer. If so, a segment that the log shows as open may be completed."""
@@ -370,6 +371,13 @@ class Partition:
         await self.ready()
         return self.log.end
 
+    def report_missed(self, offset: int) -> None:
+        """Log a fetch of deleted records, at most once a minute."""
+        if offset >= 0 and (now := self._shared.runtime.now()) >= self._next_miss_report:
+            self._next_miss_report = now + 60
+            text = "a consumer of %s has missed offsets %d to %d, which were deleted; check the retention"
+            log.warning(text, self.log.name, offset, self.log.start - 1)
+
     async def highest_position(self) -> int:
         """Return an offset that no consumer has passed. Consumers go back to it after a change of leader."""
         await self.latest()
@@ -415,6 +423,7 @@ class Partition:
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
             position = await self.log.position_at(max(offset, self.log.start))
+            await stream.warn_of_unread(position)
             await truncation.truncate(position)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.delete_truncated()

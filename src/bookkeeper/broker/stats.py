@@ -16,6 +16,7 @@ class Traffic:
         self.bytes_in: Counter[str] = Counter()
         self.bytes_out: Counter[str] = Counter()
         self.errors: Counter[tuple[str, str]] = Counter()
+        self.errors["Fetch", "OFFSET_OUT_OF_RANGE"] = 0  # so that an alert sees the first one as an increase
         self.cached_bytes_out = 0
 
     def produced(self, topic: str, records: int, size: int) -> None:

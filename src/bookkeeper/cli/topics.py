@@ -23,6 +23,7 @@ from ..streams.internal import (
     config_warnings,
     offline_partitions,
     parse_reset_target,
+    warn_of_groups,
 )
 from .options import Commands, ForceOption, JsonOption
 from .output import (
@@ -215,6 +216,7 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
     _parsed(name, None)
     target = at.target()
     topic = name if force else at.run(lambda namespace, _: namespace.topics.identify(name))
+    at.run(lambda namespace, _: warn_of_groups(namespace, name))
     confirm(f"Delete topic {name} in {target} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:

@@ -34,7 +34,7 @@ async def fence_segment(context: ClientContext, ledger_id: int) -> bool:
     A failure to fence is only logged, because a ledger whose bookies are lost must stay deletable.
     """
     try:
-        found = await context.driver.ledgers.read(ledger_id, fresh=True)
+        found = await context.driver.ledgers.read(ledger_id)  # recovery corrects a stale state
     except (NoSuchLedger, CorruptMetadata):
         return False
     if is_open_segment(record := found.value):

@@ -181,7 +181,7 @@ if TYPE_CHECKING:
     from .topics.members import LEVEL, Endpoint, Node, age_rank, exclude_old_brokers, lowest_level, read_brokers
     from .topics.tables import Rows, SharedValue, Table
     from .topics.reports import BrokerReport, BrokerReports
-    from .topics.guards import refuse_partition, refuse_topic
+    from .topics.guards import refuse_partition, refuse_topic, warn_of_groups, warn_of_partitions
     from .topics.topic_admin import offline_partitions
     from .topics.topic import (
         DIRECTORY,
@@ -342,7 +342,7 @@ _EXPORTS = {
     "topics.members": "LEVEL Endpoint Node age_rank exclude_old_brokers lowest_level read_brokers",
     "topics.tables": "Rows SharedValue Table",
     "topics.reports": "BrokerReport BrokerReports",
-    "topics.guards": "refuse_partition refuse_topic",
+    "topics.guards": "refuse_partition refuse_topic warn_of_groups warn_of_partitions",
     "topics.topic_admin": "offline_partitions",
     "topics.topic": (
         "DIRECTORY NO_LEADER OFFSETS_TOPIC Configs Origin TopicState Topic check_topic_name decode_topics is_topic_name"

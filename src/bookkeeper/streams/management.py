@@ -6,17 +6,20 @@ applied to a later stream of the same name.
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Sequence
 
 from ..errors import IncorrectParameterError, NotFoundError
 from .compaction.compactor import Compacted
-from .dlsn import DLSN
+from .dlsn import DLSN, position_text
 from .names.windows import NEWEST
 from .namespace import Namespace
 from .reading.segment_list import after
 from .retention.truncation import Retained
 from .stream import Stream
+
+log = logging.getLogger(__name__)
 
 
 class StreamManager:
@@ -39,6 +42,9 @@ class StreamManager:
     async def identity_and_end(self) -> tuple[int, DLSN]:
         stream = await Stream.load(self._context, self._name)
         return stream.records.life, after(await stream.segments.listed(NEWEST))
+
+    async def overtaken(self, before: DLSN) -> Sequence[str]:
+        return await (await Stream.load(self._context, self._name)).overtaken(before)
 
     async def truncate(self, identity: int, before: DLSN, delete: bool) -> Retained:
         return await (await Stream.load(self._context, self._name, identity)).truncate(before, delete=delete)
@@ -65,5 +71,6 @@ class StreamManager:
             if delete not in known:
                 raise NotFoundError(f"stream {self._name} has no subscriber {delete}")
             await subscriptions.delete(delete)
-            del known[delete]
+            where = "the beginning" if (position := known.pop(delete)) is None else position_text(position)
+            log.warning("subscriber %s was at %s; retention no longer keeps its unread records", delete, where)
         return known, {who: await self._namespace.lag(self._name, who) for who in known if lag}

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from ..errors import NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
+from ..errors import BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
 from ..metadata.tree import Create, Listing
 from .abandoned import Abandoned
 from .compaction.compactor import MEMORY, Compacted, Compactor
@@ -33,6 +33,8 @@ from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
 from .reading.history import History
+from .reading.segment_list import retained
+from .reading.subscriptions import Subscriptions
 from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.offloaded import OffloadIndex
@@ -244,8 +246,26 @@ class Stream:
         truncation = self.truncation()
         if before.tag is not None:
             check_position(await self.history.near(before), before)
+        await self.warn_of_unread(before)
         begins = await truncation.truncate(before.tagged(None))
         return Retained(begins, await truncation.delete_truncated() if delete else ())
+
+    async def overtaken(self, before: DLSN) -> list[str]:
+        """Return the subscribers that have not read all records that a truncation would hide. It only serves warnings,
+        so it returns none if they cannot be read."""
+        with suppress(BookKeeperError):
+            stored = await Subscriptions(self.context.tree, self.paths, self.history.near)._all_stored()
+            if behind := {name: at for name, at in stored.items() if at is None or at < before}:
+                kept = retained(await self.history.segments())
+                if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
+                    return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
+        return []
+
+    async def warn_of_unread(self, before: DLSN) -> None:
+        if names := await self.overtaken(before):
+            log.warning(
+                "truncating records of %s that these subscribers have not read: %s", self.name, ", ".join(names)
+            )
 
     async def purge(self) -> Retained:
         """Apply the stored retention policy once."""
@@ -302,6 +322,11 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
         settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
+        was_used = await context.tree.get(target.retired) is not None
         await context.logs.rename(old, new, lock.member, settings)
+        if was_used:
+            log.warning(
+                "an earlier stream may have been named %s: discard its saved positions, which this one accepts", new
+            )
     finally:
         await lock.release()

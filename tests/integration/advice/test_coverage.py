@@ -17,12 +17,12 @@ WITHOUT_COMMAND = {
     "health-check-disabled", "http-unauthenticated", "journal-failed", "misplaced", "nearly-full", "no-bookies",
     "out-of-inodes", "rebalancing", "silent-bookies", "slow-bookies", "streams-unchecked", "too-few-bookies",
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
-    "backup-overdue", "backup-failing",
+    "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "few-machines", "too-few-machines",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
-    "consumer-past-end",  # names Kafka's tool; tests/broker/test_operations.py resets such a group
+    "consumer-past-end",  # names Kafka's tool
 }  # fmt: skip
 
 

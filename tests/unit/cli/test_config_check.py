@@ -9,7 +9,9 @@ import pytest
 from typer.testing import CliRunner
 
 from bookkeeper.bookie.file_names import FENCE_MARKER
+from bookkeeper.bookie.node.validate import warn
 from bookkeeper.cli.app import app
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie
 
 BASE = "zkServers=127.0.0.1:1\njournalDirectory=j\nledgerDirectories=l\nbookieId=b1\nallowLoopback=true\n"
@@ -137,3 +139,9 @@ def test_an_ignored_security_setting_fails_the_check():
     assert not json.loads(check(DB + "ssl.client.auth=required", "--json").stdout)["valid"]
     result = check(DB + "broker.ssl.client.auth=required")
     assert (result.exit_code, "unknown setting" in result.output) == (0, False)
+
+
+def test_a_default_directory_causes_a_warning(caplog):
+    warn(ServerConfiguration(journalDirectories=["/tmp/chosen"]))
+    (warning,) = caplog.messages
+    assert warning.startswith("ledgerDirectories is /tmp/bk-data")

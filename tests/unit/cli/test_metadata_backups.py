@@ -179,7 +179,7 @@ def test_doctor_and_the_metrics_report_the_newest_backup_only_if_a_machine_keeps
         return found["backup_age_seconds"], [each["name"] for each in found["findings"] if "backup" in each["name"]]
 
     assert asyncio.run(publish_and_scrape(None)) == {"backups_failing": 0}
-    assert report() == (None, [])
+    assert report() == (None, ["no-backup"])
     assert "metadata backup" not in doctor()
 
     now = RealRuntime().wall_ms()

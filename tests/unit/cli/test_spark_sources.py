@@ -1,10 +1,13 @@
 """A mistyped source is reported before Spark starts."""
 
+from contextlib import nullcontext
+
 import pytest
 from typer.testing import CliRunner
 
 import bookkeeper.sync
 from bookkeeper.cli.app import app
+from bookkeeper.spark.jobs import ingest
 
 
 @pytest.fixture
@@ -33,3 +36,14 @@ def test_a_missing_folder_leaves_no_checkpoint(invoke, tmp_path):
     assert result.exit_code == 1
     assert f"no file or directory matches {tmp_path}/lgos" in result.stderr
     assert not (tmp_path / "state").exists()
+
+
+@pytest.mark.parametrize("notices", [{}, {"changed": ["a"]}, {"warnings": ["a was rotated"]}])
+def test_strict_ingest_fails_after_a_notice(invoke, tmp_path, monkeypatch, notices):
+    (tmp_path / "a").write_text("row")
+    monkeypatch.setattr("bookkeeper.cli.spark.common.SparkOptions.on_spark", lambda *_: nullcontext((None, None)))
+    monkeypatch.setattr(ingest, "ingest", lambda *_: ingest.IngestReport(1, 1, 0, **notices))
+    results = [
+        invoke(f"spark ingest a log --checkpoint state {more}") for more in ("", "--strict", "--strict --follow")
+    ]
+    assert [each.exit_code for each in results] == [0, bool(notices), 2]

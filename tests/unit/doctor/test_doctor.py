@@ -49,6 +49,7 @@ SOUND = Snapshot(
     cookies=frozenset((A, B, C)),
     bookies=dict.fromkeys((A, B, C), Probe(0.001, 100, 60)),
     auditor=A,
+    backups=BackupSummary(BACKUPS, 5),
 )
 
 
@@ -184,6 +185,7 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "entries-damaged": (replace(SOUND, health={A: Health(damaged_count=1, damaged=[7])}), Severity.WARNING),
     "no-headroom": (holding({A: 51, B: 51, C: 51, D: 51}, 2), Severity.WARNING),
     "backup-overdue": (replace(SOUND, backups=BackupSummary(BACKUPS, 7200, overdue=True)), Severity.WARNING),
+    "no-backup": (replace(SOUND, backups=BackupSummary()), Severity.NOTE),
     "backup-failing": (replace(SOUND, backups=BackupSummary(BACKUPS, 5, failing=(BACKUPS,))), Severity.WARNING),
     "etcd-member-down": (replace(SOUND, members=Members(3, {"a:2379": "no response"})), Severity.WARNING),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),

@@ -6,12 +6,13 @@ import pytest
 
 import bookkeeper.spark
 import bookkeeper.sync
-from bookkeeper import Codec, CompactionPolicy, KeyedRecord, StreamPolicy, WritePolicy
+from bookkeeper import Codec, CompactionPolicy, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.errors import NoSuchLedgerOnMetadataError, Unsupported
 from bookkeeper.spark.errors import OptionError, StreamLossError
 from bookkeeper.spark.jobs.export_stream import StreamExport
+from bookkeeper.spark.jobs.offloading import OffloadJob, _plan_stream
 from bookkeeper.spark.reading import RangeReader
-from bookkeeper.spark.session import namespace_session
+from bookkeeper.spark.session import close_idle, namespace_session
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.streaming.tasks import read_streams
@@ -25,6 +26,7 @@ from bookkeeper.testing import EmbeddedCluster
 def cluster():
     with EmbeddedCluster(3) as started:
         yield started
+        close_idle()  # or a cached session logs the loss of its store during a later test
 
 
 @pytest.fixture
@@ -142,3 +144,22 @@ def test_offload_and_rows_without_keys_are_refused(namespace, uri, tmp_path):
         assert here.run(encoder.payloads("a", Fields("value", [b"v"], [b"k"])))
         with pytest.raises(OptionError, match="needs a key"):
             here.run(encoder.payloads("a", Fields("value", [b"v", b"w"], [b"k", None])))
+
+
+@pytest.mark.parametrize("given", [{}, {"sourceId": "s"}])
+def test_a_query_without_a_subscriber_warns_once_that_it_can_miss_deletions(namespace, uri, given, caplog):
+    async def poll_twice(planner):
+        for _ in range(2):
+            await planner.latest_offset(await planner.initial_offset(), limited=True)
+
+    plan(parse(uri, True, **given), poll_twice)
+    assert caplog.text.count("can miss deletions") == (not given)
+
+
+def test_offload_warns_of_automatic_retention(namespace, uri, tmp_path, caplog):
+    namespace.create("expiring")
+    job = OffloadJob(options := parse(uri, stream="expiring"), str(tmp_path))
+    for retention in (None, RetentionPolicy(RetentionMode.AUTO, max_age=60)):
+        namespace.set_policy(StreamPolicy(retention), "expiring")
+        plan(options, lambda planner: _plan_stream(planner._namespace, job, "expiring", 0))
+        assert ("does not wait for offload" in caplog.text) == bool(retention)

@@ -69,8 +69,6 @@ async def test_a_typed_topic_takes_keys_with_null_values(namespace, delivery):
 
 async def test_a_read_without_the_marker_warns_and_keeps_its_result(namespace, caplog):
     await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
-    assert (await read(namespace, "a", "*", where="id > 1")).num_rows == 2
-    assert not caplog.records
     assert (await read(namespace, "a", "*"))["id"].to_pylist() == [1, 2, None, 3]
     (warning,) = caplog.messages
     assert "stream a has tombstones" in warning
@@ -111,3 +109,21 @@ async def test_a_deletion_needs_a_key_and_a_boolean(namespace, rows, options, me
     with pytest.raises(OptionError, match=message):
         await write(namespace, rows, deletedColumn="gone", **options)
     assert not await namespace.exists("a")
+
+
+@pytest.mark.parametrize("columns", ["*", "*,_deleted"])
+async def test_a_condition_that_drops_tombstones_warns(namespace, columns, caplog):
+    await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
+    assert (await read(namespace, "a", columns, where="id > 1")).num_rows == 2
+    (warning,) = caplog.messages
+    assert "drops tombstones" in warning
+
+
+async def test_an_overwrite_names_the_subscribers_that_it_overtakes(namespace, caplog):
+    await write(namespace, {"id": [1]})
+    last = (await namespace.last("a")).position
+    await namespace.subscriptions("a").commit("slow", last)
+    await namespace.subscriptions("a").commit("done", last.next())
+    await write(namespace, {"id": [2]}, overwrite=True)
+    (warning,) = caplog.messages
+    assert warning.endswith("have not read: slow")

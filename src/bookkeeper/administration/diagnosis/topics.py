@@ -17,10 +17,12 @@ from ...streams.internal import (
     Lag,
     Origin,
     StoredGroup,
+    Stream,
     Topic,
     TopicPartition,
     Topics,
     TopicState,
+    compaction_policy,
     groups_lag,
     read_brokers,
     read_groups,
@@ -57,6 +59,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
             lags = await groups_lag(namespace, groups)
             found += _lagging(path, groups, lags, max_lag)
             found += await _ahead(namespace, groups, lags)
+            found += await _behind_compaction(namespace, topics, lags)
     except (BookKeeperError, TimeoutError) as error:
         what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
         found.append(Finding("streams-unchecked", Severity.NOTE, what))
@@ -208,3 +211,24 @@ async def _ahead(
     what = f"groups in {namespace.path} have committed past a partition's end, and may skip new records: "
     advice = "if records were lost, reset each group to the end with `kafka-consumer-groups.sh --reset-offsets`"
     return [Finding("consumer-past-end", Severity.WARNING, what + examples(ahead), advice)] if ahead else []
+
+
+async def _behind_compaction(
+    namespace: Namespace, topics: Mapping[str, Topic], lags: Mapping[str, Mapping[TopicPartition, Lag]]
+) -> list[Finding]:
+    """Find the groups that have read part of a compacted partition, and continue where tombstones have expired."""
+    now_ms, behind = namespace.context.runtime.wall_ms(), []
+    for group, partitions in lags.items():
+        for (name, index), lag in partitions.items():
+            if lag.start < lag.committed < lag.end and name in topics and (policy := compaction_policy(topics[name])):
+                history = (await Stream.load(namespace.context, topics[name].stream(index))).history
+                if any(
+                    each.cleaned.time_ms + policy.delete_retention * 1000 < now_ms
+                    for each in await history.at_sequence_id(lag.committed)
+                    if each.cleaned and lag.committed < each.sequence_id + each.records
+                ):
+                    behind.append(group)
+                    break
+    what = f"groups in {namespace.path} are behind by more than delete.retention.ms, and may miss deletions: "
+    advice = "unless they have just started, rebuild their state from the earliest offset, and raise that setting"
+    return [Finding("consumer-deletions-missed", Severity.NOTE, what + examples(behind), advice)] if behind else []

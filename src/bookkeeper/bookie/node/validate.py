@@ -148,6 +148,9 @@ def warn(config: ServerConfiguration) -> None:
     """Warn about settings that have no effect or are unsafe."""
     if google_crc32c.implementation != "c":
         log.warning("google-crc32c has no C extension here, so checksums are very slow: use a glibc-based image")
+    for name in ("journalDirectories", "ledgerDirectories"):
+        if (paths := getattr(config, name)) == type(config).model_fields[name].get_default(call_default_factory=True):
+            log.warning("%s is %s, which a reboot or a cleanup can empty: use a permanent directory", name, *paths)
     idle = promises.without_effect(config)
     if idle:
         log.warning("settings that have no effect yet (docs/compatibility.md): %s", ", ".join(idle))

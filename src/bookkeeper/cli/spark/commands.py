@@ -12,6 +12,7 @@ import typer
 from ...spark.launch import require_java, require_packages
 from ..options import DEFAULT_NAMESPACE, Commands, NamespaceOption, PasswordOptions, duration_option, pairs
 from ..output import (
+    EXIT_USAGE,
     cli_errors,
     console,
     counted,
@@ -175,6 +176,15 @@ class RecordOptions:
     ] = None
 
 
+StrictOption = Annotated[
+    bool, typer.Option("--strict", help="Exit with 1 after a changed file or a warning. Use it with fileKind.")
+]
+FollowOption = Annotated[
+    bool, typer.Option("--follow", help="Keep running, and take new files and lines until Ctrl-C or SIGTERM.")
+]
+IntervalOption = Annotated[float, duration_option("--interval", help="With --follow: seconds between two listings.")]
+
+
 @app.command()
 def ingest(
     source: Annotated[str, typer.Argument(help="A file, directory or glob pattern; with -f jdbc, a table name.")],
@@ -196,12 +206,9 @@ def ingest(
         typer.Option("--write-option", metavar="KEY=VALUE", help="A write option (docs/spark-options.md). Repeatable."),
     ] = None,
     dry_run: DryRunOption = False,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Keep running, and take new files and lines until Ctrl-C or SIGTERM.")
-    ] = False,
-    interval: Annotated[
-        float, duration_option("--interval", help="With --follow: seconds between two listings.")
-    ] = 10.0,
+    follow: FollowOption = False,
+    interval: IntervalOption = 10.0,
+    strict: StrictOption = False,
 ) -> None:
     """Append files or a JDBC table to a stream or a Kafka topic.
 
@@ -209,6 +216,8 @@ def ingest(
     Rerun with the same checkpoint after a failure or to add new files; no row is duplicated.
     A file that cannot be stored exactly is refused with its line and the cause.
     """
+    if strict and (follow or dry_run):
+        fail("--strict cannot be combined with --follow or --dry-run", EXIT_USAGE)
     with cli_errors():
         require_packages()
         from ...spark.jobs import ingest as work
@@ -225,6 +234,8 @@ def ingest(
                 return
             report = _follow(spark, plan, interval) if follow else work.ingest(spark, plan, on_progress)
     print_result(spark_options.as_json, report.as_dict(), _totals(report))
+    if strict and (report.changed or report.warnings):
+        fail("the run has finished, but rows may be missing or repeated: see the notices above")
 
 
 def _follow(spark: SparkSession, plan: IngestPlan, interval: float) -> IngestReport:

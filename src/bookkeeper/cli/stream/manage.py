@@ -148,7 +148,8 @@ def truncate(
 ) -> None:
     """Hide the records before a position from all readers.
 
-    A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation.
+    A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation, as does
+    passing a subscriber.
     """
     before, stream = parse_position(position), at.describe(name)
     life, end = at.run(lambda namespace, _: StreamManager(namespace, name).identity_and_end())
@@ -158,6 +159,8 @@ def truncate(
             "this truncates every completed segment"
         )
         confirm_on_terminal(f"Truncate all of {stream}?", force)
+    elif names := at.run(lambda namespace, _: StreamManager(namespace, name).overtaken(before)):
+        confirm_on_terminal(f"Truncate records of {stream} that are unread by {', '.join(names)}?", force)
 
     done = at.run(lambda ns, _: StreamManager(ns, name).truncate(life, before, delete_now), doing=f"truncating {name}")
     _print_retained(name, at.target(), done, as_json)

@@ -157,6 +157,9 @@ def policy(
         fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)
     values = changes.values()
     target = (at.target() if name is None else at.describe(name)) if values or reset else None
+    for limit in ("age", "bytes"):
+        if values.get(f"max_{limit}") == 0:
+            print_notice(f"warning: --max-{limit} 0 does not remove the limit, as `none` does: segments expire at once")
 
     async def work(namespace: Namespace, _: Runtime) -> StreamPolicy:
         if target is not None:

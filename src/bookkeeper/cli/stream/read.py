@@ -18,7 +18,17 @@ from ... import EndOfStreamError, Namespace, Record, StreamReader
 from ...client.opening import Opening
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import FORMS, Last, StartAt, json_line, keyed_line, parse_start, resolved, value_line
+from ...streams.internal import (
+    FORMS,
+    Last,
+    StartAt,
+    json_line,
+    keyed_line,
+    parse_start,
+    resolved,
+    value_line,
+    warn_of_partitions,
+)
 from ..output import EXIT_USAGE, activity, counted, fail, failing_on, print_notice
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName
@@ -88,6 +98,7 @@ def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool)
 
     async def work(namespace: Namespace, _: Runtime) -> int:
         with stoppable() as stop:
+            await warn_of_partitions(namespace, name)
             begin = None if start is None else await resolved(namespace, name, start)
             reader = namespace.open_reader(
                 name,

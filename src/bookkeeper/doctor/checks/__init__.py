@@ -62,6 +62,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.changed_settings,
     ledgers.open_ledgers,
     bookies.health_check_disabled,
+    backups.no_backup,
 )
 """All checks, in the order in which findings of equal severity are reported."""
 

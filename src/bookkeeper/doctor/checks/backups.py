@@ -1,10 +1,21 @@
-"""Checks of the rotating metadata backups. A cluster in which no machine keeps any has no findings."""
+"""Checks of the rotating metadata backups."""
 
 from __future__ import annotations
 
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, Snapshot
 from ..wording import counted, duration
+
+
+def no_backup(snapshot: Snapshot) -> Finding | None:
+    if snapshot.backups.newest is not None or snapshot.backups.failing:
+        return None
+    return Finding(
+        "no-backup",
+        Severity.NOTE,
+        "no machine keeps rotating backups of the metadata, without which the bookies' data cannot be read",
+        "set them up, unless the store is backed up in another way (see docs/backup.md)",
+    )
 
 
 def backup_overdue(snapshot: Snapshot) -> Finding | None:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
-from ... import Codec, Namespace, StreamSchema
+from ... import Codec, Namespace, RetentionMode, StreamSchema
 from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
 from ...metadata.walking import gather_bounded
 from ...runtime.api import Runtime
@@ -254,6 +254,13 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows
+    retention = (await namespace.context.settings(name).policy()).retention
+    if retention is not None and retention.mode is RetentionMode.AUTO:
+        log.warning(
+            "the retention of stream %s does not wait for offload, and can delete segments that have no file; offload "
+            "well before they expire, or turn retention off and let the offload delete the ledgers",
+            name,
+        )
 
     async def unit_of(segment: SegmentMetadata) -> Unit:
         ledger = await closed_metadata(namespace.client, segment.ledger_id)

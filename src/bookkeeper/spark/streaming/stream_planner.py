@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import groupby
+from itertools import compress, groupby
 
 from ... import EARLIEST, Namespace, Record, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
@@ -70,6 +70,7 @@ class StreamPlanner(Planner):
         self._resumed: Positions = {}
         """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
+        self._compaction_checked = options.source_id is not None
 
     async def _load(self, name: str, load: Callable[[RangePlanner], Awaitable[None]]) -> RangePlanner:
         """Reload a stream's segments by calling `load` on its planner. Returns that. Raises `StreamNotFoundError`."""
@@ -168,7 +169,21 @@ class StreamPlanner(Planner):
         for name in sorted(start.positions.keys() - kept.keys()):
             report_loss(self._options, name, "its topic is no longer subscribed")
         starts = await self._resume(kept | await self._discover(start.positions), start)
+        await self._warn_of_compaction()
         return starts, {**starts, **{name: stream.layout.end(starts[name]) for name, stream in self._streams.items()}}
+
+    async def _warn_of_compaction(self) -> None:
+        """Warn once if no subscriber keeps compaction behind the query."""
+
+        async def is_compacted(name: str) -> bool:
+            with suppress(BookKeeperError):
+                return (await self._namespace.policy(name)).compaction is not None
+            return False
+
+        if not self._compaction_checked and (names := [*self._streams]):
+            self._compaction_checked = True
+            if name := next(compress(names, await gather_bounded(is_compacted, names, AT_ONCE)), None):
+                log.warning("%s is compacted, so a query that falls behind can miss deletions: set sourceId", name)
 
     async def _discover(self, known: Positions) -> dict[str, DLSN]:
         """Find the streams that the query does not read yet, and return their earliest positions. With the trigger

@@ -195,10 +195,19 @@ def _matching(
 ) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Filter record batches by the `where` conditions on row columns, and yield each with its size in bytes."""
     compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))
+    warn = True
     for batch, schema in _by_schema(batches, schemas):
         # Unless it fails the read, a malformed row must count as null here too.
         rows = _decoded(batch, compared, schema, strict, partial=strict)
-        if len(kept := batch.filter(matching(rows, typed.conditions, zone))):
+        kept = batch.filter(matching(rows, typed.conditions, zone))
+        if warn and kept.column("payload").null_count < batch.column("payload").null_count:
+            warn = False
+            log.warning(
+                "the condition on stream %s drops tombstones, so deleted keys look live. To keep them, set "
+                "columns=*,_deleted and filter in Spark with `_deleted OR (condition)`",
+                batch.column("stream").filter(batch.column("payload").is_null())[0],
+            )
+        if len(kept):
             yield kept, kept.nbytes
 
 

@@ -36,6 +36,7 @@ from ...errors import (
 from ...metadata.tree import Create, Delete, Operation, Write
 from ...metadata.versions import Version
 from ..context import NamespaceContext
+from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError
 from ..names.lock import LogLock
 from ..recovery import recover_stream
@@ -219,6 +220,7 @@ class Publisher:
         if order.supersede:
             for name, (first, _) in sorted(streams.items()):
                 stream, _ = locks[name]
+                await stream.warn_of_unread(DLSN(first, 0, 0))
                 operations += await stream.truncation().supersede(first)
         run = await open_run(self._tree, order.run) if order.run is not None else None
         if order.key is not None and order.version is None:

@@ -68,6 +68,8 @@ from .topic import (
 
 log = logging.getLogger(__name__)
 
+ONLY_PARTITION_0 = "topic %s has several partitions, and readers of the stream of that name see only partition 0"
+
 MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000
 """For all topics of a namespace. The rest of ZooKeeper's limit of 1 MB is for longer node ids."""
@@ -319,6 +321,8 @@ class Topics:
                 await exclude_old_brokers(self._namespace, "adding partitions", GROWTH_LEVEL, dry_run=dry_run)
             except OldBrokerError as error:
                 raise InvalidPartitionsError(f"topic {name} is a single stream, and {error}") from None
+            if not dry_run:
+                log.warning(ONLY_PARTITION_0, name)
         return await self._run(name, change, dry_run)
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
