@@ -86,7 +86,6 @@ PRIVATE_USES_ALLOWED = {
     # The blocking reader takes buffered records on the caller's thread, without a round trip to the event loop.
     "sync/streams.py": "_closes _continues _cursor _iteration_ended _ready _right _stop_prefetching _wait_for",
     # Streams need operations that the ledger client does not offer to applications.
-    "streams/clock.py": "_ask",
     "streams/ledgers.py": "_check_open _create_writer _metadata",
     "streams/reading/lost.py": "_context _digest",
     # This one is PySpark's; `metadata` happens to use the name too.

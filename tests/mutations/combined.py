@@ -1,6 +1,8 @@
 """Mutations that lose data where two features meet, or leave a cluster in need of an operator."""
 
 from copy import copy
+from itertools import pairwise
+from statistics import median_high, median_low
 from types import SimpleNamespace
 
 from bookkeeper.autorecovery import manual
@@ -13,10 +15,13 @@ from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.index import fences
 from bookkeeper.bookie.storage.storage import LedgerStorage
+from bookkeeper.client import clocks
 from bookkeeper.simulation.faults.data_loss import FORMAT
+from bookkeeper.simulation.faults.machines import SKEW_MACHINE
 from bookkeeper.simulation.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.segment_list import numbered
+from bookkeeper.streams.sender import Sender
 from bookkeeper.streams.stream import Stream
 
 from .registry import mutation
@@ -146,3 +151,34 @@ def restored_rolls_are_not_numbered(monkeypatch):
 def packed_fences_are_not_stored(monkeypatch):
     """A flush skips the packed fences, so they last only until the next restart."""
     monkeypatch.setattr(fences, "write", lambda *_: None)
+
+
+def expires_under_skew(run):
+    return (
+        SKEW_MACHINE in run.kinds and run.fault_count > 4 and {"maintainers", "stream writers"} <= run.programs.keys()
+    )
+
+
+@mutation(Seeds("combined", violation="a live record was deleted", where=expires_under_skew))
+def any_two_bookies_decide_the_time(monkeypatch):
+    """The first two of five bookies that agree outvote the local clock, even if they share a machine."""
+
+    async def bookies(client):
+        return {each: [each] for each in client.context.placement.writable[:5]}, 0
+
+    def median(self, local):
+        times = [local, *(each.low for each in self.offsets.values())]
+        return clocks.Offset(median_low(times), median_high(times)) if self.offsets else None
+
+    def two_agree(self, _local):
+        return any(b.low - a.low <= clocks.TOLERANCE_MS for a, b in pairwise(sorted(self.offsets.values())))
+
+    monkeypatch.setattr(clocks, "_voters", bookies)
+    monkeypatch.setattr(clocks.Votes, "bounds", median)
+    monkeypatch.setattr(clocks.Votes, "is_decided", two_agree)
+
+
+@mutation(Seeds("combined", violation="block the drain", where=lambda run: "drainers" in run.programs))
+def idle_writers_stay_on_read_only_bookies(monkeypatch):
+    """A stream writer leaves a read-only bookie only when an append fails there."""
+    monkeypatch.setattr(Sender, "_check_bookies", lambda _: None)

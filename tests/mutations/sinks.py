@@ -81,8 +81,8 @@ def live_runs_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
 @mutation(SINKS)
 def ledgers_are_deleted_before_their_run_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    async def give_up(self: Collector, run: Run, marker: Any, now_ms: int) -> bool:
-        if now_ms - run.time < 1000:
+    async def give_up(self: Collector, run: Run, marker: Any) -> bool:
+        if (await self._clock.bounds()).earliest - run.time < 1000:
             return False
         tokens = await self._tree.children(run.path, fresh=True)
         for name in () if tokens is None else tokens.names:

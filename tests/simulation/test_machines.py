@@ -9,6 +9,7 @@ import pytest
 
 from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
+from bookkeeper.autorecovery.space import Space
 from bookkeeper.client.placement.mapping import assign, read_assignments
 from bookkeeper.client.placement.usage import capacities
 from bookkeeper.config import ServerConfiguration
@@ -17,7 +18,9 @@ from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NotEnoughBookiesError
 from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
+from bookkeeper.simulation.workloads.combined.drains import read_only
 from bookkeeper.simulation.workloads.simulation import SHORT_TIMEOUTS
+from bookkeeper.streams.ledgers import Replication, StreamLedgers
 
 from .healing import Healer, bad_copies, close, closed_ledgers, healers, names_in
 from .scenario import Scenario
@@ -368,3 +371,22 @@ def test_machines_are_racks_until_an_operator_sets_one():
         assert (await op.do(read_assignments(op.driver.tree))).racks["b1:3181"] == "/region/rack"
 
     on_machines("aab", scenario)
+
+
+def test_bookies_that_share_a_disk_share_its_room_for_repairs():
+    async def scenario(s):
+        space, bookies = Space(ServerConfiguration(), await s.connect("r")), ["b1:3181", "b2:3181", "b3:3181"]
+        assert await s.on("r", space.lacking(bookies, 1, 0.9)) == []
+        with space.reserved(bookies[:1], 1 << 60):
+            assert await s.on("r", space.lacking(bookies, 1, 0.9)) == bookies[:2]
+
+    on_machines("AAB", scenario)
+
+
+def test_two_writable_bookies_of_one_machine_are_no_ack_quorum():
+    async def scenario(s):
+        writer = await s.create(bk := await s.connect("w"))
+        with read_only(s.cluster, "b3"), read_only(s.cluster, "b4"):
+            await s.until(lambda: StreamLedgers(bk, Replication()).is_blocked(writer), 5)
+
+    on_machines("AABC", scenario)

@@ -476,7 +476,9 @@ def test_a_retired_machine_leaves_no_lasting_finding(play):
         s.cluster.machine("n").wall_offset_ms = YEAR_MS
         s.start_keeper("n")
         await s.backups(name="n")
-        async with s.store() as driver:
-            assert [each.host for each in (await read_statuses(driver)).values()] == ["n"]
+        for hosts in {"m", "n", "o"}, {"n"}:  # its clock alone retires nobody
+            async with s.store() as driver:
+                assert {each.host for each in (await read_statuses(driver)).values()} == hosts
+            await asyncio.sleep(9 * INTERVAL)
 
     play(scenario)

@@ -73,7 +73,7 @@ class PlannedJumps:
         await self.faults.inject(["client"], ["wall clock jump"], 8, 1.0)
         await self.faults.nemesis.stop()
         await self.faults.restore_bookies()
-        assert not self.sim.cluster.machine("b1").wall_offset_ms
+        assert not self.sim.cluster.skewed
 
 
 @pytest.mark.parametrize(("workload", "needed"), [(OwnFaults, 2), (PlannedJumps, 1)])

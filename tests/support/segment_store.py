@@ -91,6 +91,15 @@ class MemorySegmentStore:
     def is_blocked(self, ledger: LedgerWriter) -> bool:
         return StreamLedgers(self._client, Replication()).is_blocked(ledger)
 
+    def has_read_only(self, ledger):
+        return StreamLedgers(self._client, Replication()).has_read_only(ledger)
+
+    def can_leave_read_only(self, ledger):
+        return StreamLedgers(self._client, Replication()).can_leave_read_only(ledger)
+
+    def watch_read_only(self, changed):
+        return StreamLedgers(self._client, Replication()).watch_read_only(changed)
+
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         await self._own()
         ledger = await self._client.create_ledger(digest=DigestType.CRC32, ensemble_size=3, write_quorum=3)

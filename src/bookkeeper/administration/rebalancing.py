@@ -8,14 +8,16 @@ from dataclasses import dataclass
 
 from ..autorecovery.rebalancing.plan import Blocked, Move, Plan
 from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal, Rebalancer, has_rack_source
-from ..client.client import connect
+from ..client.client import BookKeeper, connect
 from ..client.context import Placement
 from ..client.placement.mapping import read_assignments
 from ..client.placement.pulsar import RESOLVERS
 from ..errors import CorruptMetadata, IncorrectParameterError
+from ..metadata.api import MetadataDriver
 from ..metadata.rebalance_status import RebalanceStatus
 from ..types import BookieId
 from .context import Operations, bookie_ids, check_range, operation
+from .draining import OpenSegments
 from .progress import Progress, ProgressCallback, ignore
 
 MIN_RATE = 1000
@@ -112,12 +114,17 @@ class Rebalancing(Operations):
         """Yield a rebalancer that respects the racks in the metadata store, even if this client's settings do not."""
         context, client = self._context, self._context.client
         await context.require_cluster()
+
+        def rebalancer(driver: MetadataDriver, bk: BookKeeper) -> tuple[Rebalancer, Placement]:
+            segments = OpenSegments(bk, goal.drain, lambda text: progress(Progress("planning", warning=text)))
+            return Rebalancer(context.settings, driver, bk, goal, segments.release), bk.context.placement
+
         if not await self._ignores_stored_racks(progress):
-            yield Rebalancer(context.settings, self._driver, client, goal), client.context.placement
+            yield rebalancer(self._driver, client)
             return
         config = client.context.config.model_copy(update={"reppDnsResolverClass": RESOLVERS[-1]})
         async with connect(context.uri, config=config, runtime=context.runtime) as aware:
-            yield Rebalancer(context.settings, aware.context.driver.unwrapped, aware, goal), aware.context.placement
+            yield rebalancer(aware.context.driver.unwrapped, aware)
 
     async def _ignores_stored_racks(self, progress: ProgressCallback) -> bool:
         """Return whether the store has racks although the settings name no source of racks. Warns if neither has."""

@@ -64,7 +64,7 @@ class Auditor:
         self._client = client
         self._repair = repair
         self._machines = client.context.placement.machines
-        self._restarts = Restarts(runtime, config, driver, self._machines)
+        self._restarts = Restarts(runtime, config, driver, client.context.placement)
         self._lost: frozenset[BookieId] = frozenset()  # as declared in the store
         self._wake = asyncio.Event()
         self._bookies_changed = True

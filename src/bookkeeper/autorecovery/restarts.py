@@ -2,8 +2,8 @@
 
 A wait covers a ledger only while all the bookies that it lacks are on one machine.
 
-- *The grace period* follows a clean stop. It is counted from the recorded stop, but never ends later than one period
-  after this process first saw the record, whatever the clocks say.
+- *The grace period* follows a clean stop. It is counted from the recorded stop. Whatever the clocks say, it lasts at
+  least from when this process saw the bookie leave, and at most from when it first saw the record.
 - *The delay* also holds workers back from a machine with several bookies. Writers mark the ledgers that miss entries,
   and the first bookie to return would otherwise take over the replicas of the others. The wait ends when the auditor
   declares the bookie lost, or after `lostBookieRecoveryDelay`, because Java's auditor declares nothing. That is counted
@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Collection
 from contextlib import suppress
 
-from ..client.placement.machines import Machines
+from ..client.context import Placement
 from ..config import ServerConfiguration
 from ..errors import NotInitialized
 from ..metadata.api import MetadataDriver
@@ -40,9 +40,10 @@ class Restarts:
     """Tracks how long repair still waits for the bookies of a restarting machine. All calls raise `MetadataError`."""
 
     def __init__(
-        self, runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, machines: Machines
+        self, runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, placement: Placement
     ) -> None:
-        self._machines = machines
+        self._machines = placement.machines
+        self._bookies = placement.bookies
         self._runtime = runtime
         self._driver = driver
         self._seconds = grace_seconds(config)
@@ -104,7 +105,7 @@ class Restarts:
         if time_ms is None:
             self._stops.pop(bookie, None)
         elif bookie not in self._stops or self._stops[bookie][0] != time_ms:
-            elapsed = max(0, self._runtime.wall_ms() - time_ms) / 1000
+            elapsed = min(max(0, self._runtime.wall_ms() - time_ms) / 1000, self._bookies.absent_seconds(bookie))
             self._stops[bookie] = time_ms, now + self._seconds - elapsed
 
     async def end(self, bookies: Collection[BookieId]) -> None:

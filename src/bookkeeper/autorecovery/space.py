@@ -72,7 +72,9 @@ class Space:
             return []
         for bookie in bookies:
             await self._measure(bookie)
-        return [bookie for bookie in bookies if self._exceeds(bookie, size + self._reserved[bookie], limit)]
+        return [
+            bookie for bookie in bookies if self._exceeds(bookie, size + self._on_disk(bookie, self._reserved), limit)
+        ]
 
     @contextmanager
     def reserved(self, bookies: Collection[BookieId], size: int) -> Iterator[None]:
@@ -101,7 +103,13 @@ class Space:
             _, flushed_on, flushed = self._recent.popleft()
             self._unflushed[flushed_on] -= flushed
         _, total, used = self._measured[bookie]
-        return total > 0 and used + self._unflushed[bookie] + size > limit * total
+        return total > 0 and used + self._on_disk(bookie, self._unflushed) + size > limit * total
+
+    def _on_disk(self, bookie: BookieId, sizes: Counter[BookieId]) -> int:
+        """Sum the sizes of the bookies that may share this one's disk: those of its machine with the same capacity."""
+        machine_of, total = self._client.context.placement.machines.of, self._measured[bookie].total
+        alike = (each for each, found in self._measured.items() if sizes[each] and found.total == total)
+        return sum(sizes[each] for each in alike if machine_of(each) == machine_of(bookie))
 
     async def _measure(self, bookie: BookieId) -> None:
         async with self._measuring[bookie]:

@@ -97,7 +97,7 @@ class ReplicationWorker:
         self._driver = driver
         self._client = client
         self._repair = repair
-        self._restarts = Restarts(runtime, config, driver, client.context.placement.machines)
+        self._restarts = Restarts(runtime, config, driver, client.context.placement)
         self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # each task's error is awaited
         self._taking = asyncio.Lock()  # one task polls at a time, since all would see the same marks
         self._checking_restarts = asyncio.Lock()  # waiting ledgers share one refresh of the bookies

@@ -94,6 +94,7 @@ class Appender:
     ) -> None:
         self.writer = writer
         self._runtime = runtime
+        self._clock = partition_log.stream.context.ledgers.clock
         self._log = partition_log
         self._accepted, self._logged = table, table.copy()
         self._cache = cache
@@ -136,7 +137,7 @@ class Appender:
         self._next_offset += append.count
         offset = append.offset
         if batch.producer_id >= 0:
-            offset = self._accepted.add(marker, append.count, append.offset, self._runtime.wall_ms())
+            offset = self._accepted.add(marker, append.count, append.offset, self._clock.cached().latest)
         self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
@@ -182,7 +183,7 @@ class Appender:
             entries.append((encode_record(self._snapshot(entry), append.first_txid, position, CONTROL), 0))
         self._bytes_to_snapshot -= len(batch.records)
         if batch.producer_id >= 0:
-            self._logged.add(append.marker, append.count, append.offset, self._runtime.wall_ms())
+            self._logged.add(append.marker, append.count, append.offset, self._clock.cached().latest)
             prefix = encode_record(append.marker.encode(), append.first_txid, position, CONTROL)
             if tiny or len(batch.records) >= INLINE_MARKER_BELOW:
                 entries.append((prefix, 0))
@@ -204,8 +205,10 @@ class Appender:
         return EncodedEntry(payload, count, 1 if leading_control_size(body) else 0)
 
     def _snapshot(self, entry: int) -> bytes:
+        now = self._clock.cached()
         for table in (self._logged, self._accepted):
-            table.expire(self._runtime.wall_ms() - self._expiration_ms)
+            table.limit_times(now.latest)
+            table.expire(now.earliest - self._expiration_ms)
         snapshot = self._logged.encode()
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 8 * len(snapshot))
         self._snapshot_entry = entry + max(SNAPSHOT_ENTRIES, len(snapshot) // 64)

@@ -74,7 +74,7 @@ class Coordinator:
         self._snapshot_due = asyncio.Event()
         self._bytes_to_snapshot = 0
         self._first_segment: int | None = None
-        self._clock_offset_ms = 0
+        self._clock = shared.namespace.context.ledgers.clock
         self._failed_at = -math.inf
         self._writes, self._loads = Outage(self._runtime.now), Outage(self._runtime.now)
         self._tasks = TaskScope(self._runtime, f"coordinator {index}")
@@ -123,8 +123,8 @@ class Coordinator:
             await asyncio.shield(self._latest)
 
     def now_ms(self) -> int:
-        """Return the time, checked against the bookies' clocks so that one wrong clock cannot expire offsets."""
-        return round(self._runtime.now() * 1000) + self._clock_offset_ms
+        """Return an upper bound of the time, so that no wrong clock can expire offsets early."""
+        return self._clock.cached().latest
 
     def exists(self, group_id: str) -> bool:
         return group_id in self.stored or group_id in self.groups
@@ -196,7 +196,7 @@ class Coordinator:
                 writer = await stream.open_writer(await stream.lock(LOCK_SECONDS), _unbounded_policy)
                 self.stored, size, self._first_segment = await replay(namespace, self._name)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
-            await self._read_clock()
+            await self._clock.read()
             self._writer, self._latest = writer, None
             for group_id in self.stored:
                 self.group(group_id)
@@ -210,12 +210,6 @@ class Coordinator:
                 group.close(Code.NOT_COORDINATOR)
             if writer is not None:
                 await close_writer(writer)
-
-    async def _read_clock(self) -> bool:
-        reading = await self._shared.namespace.context.ledgers.clock.read()
-        now_ms = self._runtime.wall_ms() if reading is None else reading.earliest
-        self._clock_offset_ms = now_ms - round(self._runtime.now() * 1000)
-        return reading is not None
 
     async def _maintain(self, stream: Stream, writer: StreamWriter) -> None:
         config = self._shared.config
@@ -247,7 +241,7 @@ class Coordinator:
 
     async def _expire(self) -> None:
         """Drop the offsets of deleted topics and of topics that a group has left, and groups that are long unused."""
-        if not await self._read_clock():
+        if await self._clock.read() is None:
             return
         known = {
             (name, committed.topic_id)
@@ -256,9 +250,11 @@ class Coordinator:
         }
         await self._shared.cluster.refresh()  # after `known`, so that it has every topic in there that still exists
         deleted = known - {(topic.name, topic.id) for topic in self._shared.cluster.topics.values()}
-        oldest = self.now_ms() - self._shared.config.offsets_retention_minutes * 60_000
+        now = self._clock.cached()
+        oldest = now.earliest - self._shared.config.offsets_retention_minutes * 60_000
         self.groups = {name: group for name, group in self.groups.items() if not group.is_unused}
         for name, group in list(self.stored.items()):
+            _limit_times(group, now.latest)
             if void := [key for key, committed in group.offsets.items() if (key[0], committed.topic_id) in deleted]:
                 self.append(removal_change(name, void))
             if name in self.groups and (left := self.groups[name].topics_left({each for each, _ in group.offsets})):
@@ -320,3 +316,11 @@ class Coordinators:
             raise KafkaError(Code.NOT_COORDINATOR)
         await coordinator.loaded()
         return coordinator
+
+
+def _limit_times(group: StoredGroup, now_ms: int) -> None:
+    """Lower a group's times that lie in the future, because they were taken while the time was unknown."""
+    group.time_ms = min(group.time_ms, now_ms)
+    group.offsets |= {
+        key: each._replace(time_ms=now_ms) for key, each in group.offsets.items() if each.time_ms > now_ms
+    }

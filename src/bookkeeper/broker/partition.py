@@ -309,7 +309,8 @@ class Partition:
         shared, runtime = self._shared, self._shared.runtime
         recovered = await writer.core.sender.store.recovered()
         await self.log.refresh(recovered)
-        table = await load_producers(self.log, runtime.wall_ms(), self._highest_forgotten_id)
+        now = await shared.namespace.context.ledgers.clock.bounds()
+        table = await load_producers(self.log, now.latest, self._highest_forgotten_id)
         if not (recovered and writer.is_owner and self.log.ledger_segments[-1:] == recovered[-1:]):
             await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
         expiration_ms = shared.config.producer_id_expiration_ms
@@ -440,7 +441,7 @@ class Partition:
             return False
         if self.log.has_open_broker_segment:
             return True
-        return len(await load_producers(self.log, self._shared.runtime.wall_ms(), self._highest_forgotten_id)) > 0
+        return len(await load_producers(self.log, 0, self._highest_forgotten_id)) > 0
 
     def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
         return self.appender is not None and self.appender.written[0] > segment.number

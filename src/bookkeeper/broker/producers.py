@@ -126,6 +126,11 @@ class ProducerTable:
             self._forget([next(iter(self._producers))])
         return offset
 
+    def limit_times(self, now_ms: int) -> None:
+        """Lower the times that lie in the future, because they were taken while the time was unknown."""
+        late = {each: producer for each, producer in self._producers.items() if producer.time_ms > now_ms}
+        self._producers |= {each: producer._replace(time_ms=now_ms) for each, producer in late.items()}
+
     def expire(self, before_ms: int) -> None:
         """Drop the producers that have written nothing since `before_ms`."""
         self._forget([each for each, producer in self._producers.items() if producer.time_ms < before_ms])

@@ -50,6 +50,9 @@ class Retention:
         self._interval = shared.config.log_retention_check_interval_ms / 1000
         self._partitions = partitions
         self._producer_expiration_ms = shared.config.producer_id_expiration_ms
+        self._clock = shared.namespace.context.ledgers.clock
+        self._spared_ms: dict[int, int] = {}
+        """When this broker first saw each spared ledger whose completion time is not confirmed."""
         self._default: RetentionPolicy | None = None
         self._tasks = TaskScope(self._runtime, "retention")
         self._schedules = Schedules(self._runtime, self._cluster, self._tasks)
@@ -100,10 +103,14 @@ class Retention:
         snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
         newest = max([*snapshots, (self._written(topic, index) or (0, 0))[0]])
         if segment := next((each for each in segments if each.ledger_id == ledger_id), None):
-            left_ms = segment.completed_ms + self._producer_expiration_ms - self._runtime.wall_ms()
+            now, completed_ms = await self._clock.bounds(), segment.completed_ms
+            if not segment.time_confirmed:
+                completed_ms = self._spared_ms[ledger_id] = min(now.latest, self._spared_ms.get(ledger_id, now.latest))
+            left_ms = self._producer_expiration_ms - max(now.earliest - completed_ms, 0)
             if newest <= segment.number and left_ms > 0:
                 return left_ms / 1000
             await stream.truncation().delete_ledger_of(segment)
+        self._spared_ms.pop(ledger_id, None)
         await stream.settings.update(
             lambda own: dict(item for item in own.items() if item != (SPARED_LEDGER, ledger_id))
         )
@@ -142,7 +149,7 @@ class Retention:
         newest_truncated = [each.truncation for each in segments if each.completed] == [Truncation.TRUNCATED]
         if newest_truncated and not await stream.context.ledgers.size_of(segments[0]):
             del segments[0]  # only its record is left, which always stays
-        return _seconds_left(segments, policy, self._runtime.wall_ms(), self._written(topic, index) is not None)
+        return _seconds_left(segments, policy, self._clock.cached().latest, self._written(topic, index) is not None)
 
 
 async def _ends(stream: Stream, policy: RetentionPolicy) -> Sequence[SegmentMetadata]:

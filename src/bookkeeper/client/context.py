@@ -17,6 +17,7 @@ from ..runtime.awake import SharedClock
 from ..runtime.tasks import TaskScope, guarded
 from ..types import BookieId, Quorums, WriteFlag
 from .lac_scheduler import LacScheduler
+from .placement.bookie_watcher import BookieWatcher
 from .placement.groups import BookieGroups
 from .placement.machines import Machines
 from .placement.moves import Obstacle
@@ -104,6 +105,13 @@ class Placement(Protocol):
     @property
     def machines(self) -> Machines:
         """The machine of each bookie."""
+
+    @property
+    def bookies(self) -> BookieWatcher:
+        """The registered bookies."""
+
+    def machine_limit(self, ensemble_size: int) -> int:
+        """Return the most bookies that an ensemble may have on one machine."""
 
     def crowded(self, ensemble: Sequence[BookieId], write_quorum: int) -> list[BookieId]:
         """List the members that must leave so that no machine has more than its limit, or else one whose move leaves

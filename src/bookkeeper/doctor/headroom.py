@@ -39,7 +39,7 @@ def present_shortage(snapshot: Snapshot) -> Shortage | None:
     """Compare the replicas of the bookies that are down with the room on the others, if those can form an ensemble."""
     ledgers, room = snapshot.ledgers, _room(snapshot)
     down = sorted(ledgers.bookies.difference(snapshot.bookies))
-    if room is None or len(room) < ledgers.newest_width:
+    if room is None or snapshot.count_usable(room, ledgers.newest_width) < ledgers.newest_width:
         return None
     shortage = Shortage(", ".join(down), sum(ledgers.stored[each] for each in down), sum(room.values()))
     return shortage if shortage.needed > shortage.room else None

@@ -8,6 +8,7 @@ from contextlib import aclosing, suppress
 
 from ..bookie.node.health import read_health
 from ..client.client import BookKeeper
+from ..client.clocks import local_offset, read_clocks
 from ..client.context import Placement
 from ..client.placement.usage import outlined_size, replica_sizes, unconfined_outline
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
@@ -56,6 +57,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     await machines.locate(members := snapshot.cookies | snapshot.available)
     snapshot.machines = {bookie: machines.of(bookie) for bookie in sorted(members)}
     snapshot.bookies = await _probe_bookies(client, snapshot.available)
+    snapshot.clocks, snapshot.local_offset = await read_clocks(client, from_all=True), local_offset(runtime)
     snapshot.disks = await BookieRecords(driver).disks(snapshot.bookies, snapshot.now_ms)
     snapshot.health = await read_health(driver, snapshot.bookies)
     snapshot.waiting = await BookieRecords(driver).waiting(snapshot.down, snapshot.now_ms)
@@ -133,6 +135,9 @@ async def inspect_ledgers(
                     snapshot.add_mark(ledger_id, marks[ledger_id])
                 if ledgers.count % PROGRESS_LEDGERS == 0:
                     progress(ledgers.count)
+    snapshot.limits = {
+        each: placement.machine_limit(each) for each in (ledgers.newest_width, *ledgers.group_widths.values())
+    }
 
 
 def _is_crowded(placement: Placement, record: LedgerMetadata) -> bool:

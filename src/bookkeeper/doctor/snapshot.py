@@ -7,7 +7,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from ..bookie.node.health import Health
+from ..client.clocks import Votes
 from ..client.placement.groups import BookieGroups
+from ..client.placement.machines import usable
 from ..client.placement.topology import host_of
 from ..metadata.api import BookieServiceInfo
 from ..metadata.backup_status import BackupSummary
@@ -114,6 +116,11 @@ class Snapshot:
     """The bookies that have a cookie, and so belong to the cluster."""
     machines: dict[BookieId, str] = field(default_factory=dict)
     """The machine of each bookie, running or not."""
+    clocks: Votes = field(default_factory=Votes)
+    local_offset: int = 0
+    """The local clock, as an offset like those of `clocks`."""
+    limits: dict[int, int] = field(default_factory=dict)
+    """The most bookies of one machine in an ensemble, for the sizes that the checks consider."""
     thresholds: Thresholds = Thresholds()
     bookies: dict[BookieId, Probe] = field(default_factory=dict)
     """The probe of each registered bookie."""
@@ -162,6 +169,10 @@ class Snapshot:
     def count_machines(self, bookies: Collection[BookieId]) -> int:
         """Return the number of machines that these bookies are on."""
         return len(set(map(self.machine_of, bookies)))
+
+    def count_usable(self, bookies: Collection[BookieId], ensemble_size: int) -> int:
+        """Return how many of these bookies the limit per machine allows in an ensemble of this size."""
+        return usable(bookies, self.machine_of, self.limits.get(ensemble_size, 1))
 
     def add_mark(self, ledger_id: int, time_ms: int) -> None:
         """Count a ledger that was marked for repair at `time_ms`, which is 0 or less if unknown."""

@@ -91,15 +91,16 @@ async def read_statuses(driver: MetadataDriver) -> dict[str, BackupStatus]:
 
 
 async def publish_status(driver: MetadataDriver, series: str, status: BackupStatus) -> None:
-    """Store the status of a series. A new one removes those of retired machines. Raises `MetadataError`."""
-    directory = await _directory(driver)
-    if await driver.tree.get(path := f"{directory}/{series}") is None:
-        for name, other in (await read_statuses(driver)).items():
-            if other.retired(status.report_ms):
-                with suppress(NoSuchRecord):
-                    await driver.tree.delete(f"{directory}/{name}")
+    """Store the status of a series. Raises `MetadataError`."""
+    if await driver.tree.get(path := f"{await _directory(driver)}/{series}") is None:
         await driver.tree.make(path)
     await driver.tree.write(path, _FORMAT.encode(status))
+
+
+async def remove_status(driver: MetadataDriver, series: str) -> None:
+    """Delete the status of a retired machine's series, if it exists. Raises `MetadataError`."""
+    with suppress(NoSuchRecord):
+        await driver.tree.delete(f"{await _directory(driver)}/{series}")
 
 
 async def _directory(driver: MetadataDriver) -> str:

@@ -1,94 +1,91 @@
-"""Estimates the time of day from the local clock and the bookies' clocks (spec streams §10.3).
+"""The time of day by which things expire (spec streams §10.3).
 
-The local clock may be wrong, and SQLite and etcd have no clock to check it against. The bookies' times are cached as
-offsets from the monotonic clock, so setting the local clock does not affect them.
+The local clock may be wrong, and SQLite and etcd have no clock to check it against, so the bookies' machines vote
+(`client.clocks`). A lifetime starts at `Reading.latest` and is checked against `Reading.earliest`. It can then end
+late, but not early.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from itertools import pairwise
-from statistics import median_high, median_low
 from typing import NamedTuple
 
 from ..client.client import BookKeeper
-from ..errors import BKError
-from ..protocol.messages import WALL_CLOCK, GetBookieInfoRequest, GetBookieInfoResponse
-from ..types import BookieId
+from ..client.clocks import TOLERANCE_MS, Offset, local_offset, monotonic_ms, read_clocks
 
-TOLERANCE_MS = 1000
-"""Clocks that differ by no more than this agree."""
-
-MAX_BOOKIES = 5
-TIMEOUT_SECONDS = 2.0
 CACHE_SECONDS = 60.0
+RETRY_SECONDS = 10.0
+"""How long a result is used if no majority agreed on it."""
 
 
 class Reading(NamedTuple):
-    """The earliest and latest estimate of the current time from the local and bookie clocks, in ms since 1970."""
+    """The bounds of the current time, in ms since 1970."""
 
     earliest: int
     latest: int
     confirmed: bool
-    """Whether the bookies agree with the local clock."""
+    """Whether a majority of the machines agrees with the local clock."""
+
+    def is_future(self, time_ms: int) -> bool:
+        """Return whether a stored time has yet to come. Its lifetime should then start again from `latest`."""
+        return time_ms > self.latest + 2 * TOLERANCE_MS
+
+
+UNKNOWN = Reading(0, 32_503_680_000_000, False)
+"""Bounds that always hold, the years 1970 and 3000, for callers that cannot wait until the time is known."""
 
 
 class ClusterClock:
-    """Estimates the time of day from the local clock and those of a few bookies."""
+    """Caches the time on which the cluster's machines agree."""
 
     def __init__(self, client: BookKeeper) -> None:
         self._client = client
         self._runtime = client.context.runtime
-        self._offsets: list[int] | None = None
-        """Each bookie's time of day minus the local monotonic time; None if no bookie responded."""
-        self._expires = -math.inf
+        self._bounds: Offset | None = None
+        self._confirmed = False
+        self._local = 0
+        """The local clock's offset when `_bounds` were read."""
+        self._asked_at = self._expires = -math.inf
         self._asking = asyncio.Lock()
+        self._refresh: asyncio.Task[object] | None = None
 
     async def read(self, *, fresh: bool = False) -> Reading | None:
-        """Estimate the current time as the median of the local clock and the bookies' clocks, or return None if no
-        bookie responds. Java bookies do not report their time."""
+        """Bound the current time, or return None if too few machines respond. `fresh` retries after such a failure."""
+        called = self._runtime.now()
         async with self._asking:
-            if self._runtime.now() >= self._expires or (fresh and self._offsets is None):
-                self._offsets = await self._ask_bookies()
-                self._expires = self._runtime.now() + CACHE_SECONDS
-        if self._offsets is None:
-            return None
-        local = self._runtime.wall_ms()
-        times = [local, *(offset + self._monotonic_ms() for offset in self._offsets)]
-        earliest, latest = median_low(times), median_high(times)
-        agreeing = sum(abs(each - local) <= TOLERANCE_MS for each in times)
-        return Reading(earliest, latest, agreeing > max(len(times) // 2, 1))
+            if self._is_outdated() or (fresh and self._bounds is None and self._asked_at <= called):
+                await self._ask()
+        return self._reading()
 
-    def _monotonic_ms(self) -> int:
-        return round(self._runtime.now() * 1000)
+    async def bounds(self) -> Reading:
+        """Like `read`, but return `UNKNOWN` instead of None."""
+        return await self.read() or UNKNOWN
 
-    async def _ask_bookies(self) -> list[int] | None:
-        offsets: list[int] = []
-        responded = False
-        tasks: list[asyncio.Task[int | None]] = []
-        try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                bookies = sorted(await self._client.writable_bookies() or await self._client.readonly_bookies())
-                tasks = [self._runtime.spawn(self._offset(each), name="stream clock") for each in bookies[:MAX_BOOKIES]]
-                for task in asyncio.as_completed(tasks):
-                    try:
-                        offset = await task
-                    except BKError:
-                        continue
-                    responded = True
-                    offsets += () if offset is None else (offset,)
-                    if any(high - low <= TOLERANCE_MS for low, high in pairwise(sorted(offsets))):
-                        break  # do not wait for a slow bookie
-        except (TimeoutError, BKError):
-            pass
-        finally:
-            for each in tasks:
-                each.cancel()
-                each.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return offsets if responded else None
+    def cached(self) -> Reading:
+        """Like `bounds`, but never wait. An outdated result is renewed in the background."""
+        if not self._is_outdated():
+            return self._reading() or UNKNOWN
+        tasks = self._client.context.tasks
+        if (self._refresh is None or self._refresh.done()) and not tasks.closed:
+            self._refresh = tasks.spawn(self.read(), name="cluster clock")
+        return UNKNOWN if self._has_jumped() else self._reading() or UNKNOWN
 
-    async def _offset(self, bookie: BookieId) -> int | None:
-        response = await self._client._ask(bookie, GetBookieInfoRequest(WALL_CLOCK))
-        assert isinstance(response, GetBookieInfoResponse)
-        return None if response.wall_clock_ms is None else response.wall_clock_ms - self._monotonic_ms()
+    def _is_outdated(self) -> bool:
+        return self._runtime.now() >= self._expires or self._has_jumped()
+
+    def _has_jumped(self) -> bool:
+        """Return whether the local clock was set, or the monotonic one stood still while the machine was suspended."""
+        return abs(local_offset(self._runtime) - self._local) > TOLERANCE_MS
+
+    def _reading(self) -> Reading | None:
+        now = monotonic_ms(self._runtime)
+        return self._bounds and Reading(now + self._bounds.low, now + self._bounds.high, self._confirmed)
+
+    async def _ask(self) -> None:
+        votes = await read_clocks(self._client)
+        local = self._local = local_offset(self._runtime)
+        bounds = self._bounds = votes.bounds(local)
+        agrees = bounds is not None and all(abs(each - local) <= TOLERANCE_MS for each in bounds)
+        self._confirmed, self._asked_at = agrees and votes.has_clocks, self._runtime.now()
+        self._expires = self._asked_at + (CACHE_SECONDS if agrees or votes.is_decided(local) else RETRY_SECONDS)

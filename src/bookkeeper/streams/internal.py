@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from .management import StreamManager
     from .dlsn import DLSN, LOWER_BOUND, position_text
     from .errors import SegmentFormatError
-    from .ledgers import replication_for
+    from .ledgers import is_marked, replaceable_read_only, replication_for
 
     # Writing
     from .arguments import (
@@ -266,7 +266,7 @@ _EXPORTS = {
     "management": "StreamManager",
     "dlsn": "DLSN LOWER_BOUND position_text",
     "errors": "SegmentFormatError",
-    "ledgers": "replication_for",
+    "ledgers": "is_marked replaceable_read_only replication_for",
     "arguments": "OMITTED HeadersArgument Omitted checked_batch checked_payload checked_record checked_txid chunks",
     "policy": "LARGEST_BODY",
     "accumulator": "Batch Positions TxidRequest",

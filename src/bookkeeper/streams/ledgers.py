@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Self
 
 from ..client.arguments import LedgerShape
 from ..client.client import BookKeeper
+from ..client.context import Placement
 from ..client.deletion import fence_segment
+from ..client.placement.machines import usable
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerAdvWriter, LedgerWriter
 from ..errors import BKError, NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
 from ..metadata.update import remove_ledger
-from ..types import DigestType, Quorums, WriteFlag
+from ..types import BookieId, DigestType, Quorums, WriteFlag
 from .clock import ClusterClock
 from .formats.segment import FIRST_NUMBERED, SegmentMetadata
 
@@ -68,6 +71,17 @@ def is_unused(record: LedgerMetadata) -> bool:
     A ledger with entries was used by a segment, even if outdated namespace metadata does not show that.
     """
     return record.last_entry_id < 0
+
+
+def replaceable_read_only(placement: Placement, record: LedgerMetadata) -> list[BookieId]:
+    """List the read-only bookies of a ledger's last ensemble, or none if a new ledger could not do without them."""
+    found = [bookie for bookie in record.last_ensemble[1] if bookie in placement.read_only]
+    try:
+        if found:
+            placement.new_ensemble(record.quorums, record.custom_metadata, found)
+    except Exception:  # too few bookies, but a custom policy may raise anything
+        return []
+    return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +138,29 @@ class StreamLedgers:
     def is_blocked(self, ledger: LedgerWriter) -> bool:
         """Return whether a ledger has read-only bookies, and too few in the cluster are writable for its ack quorum."""
         placement, metadata = self._client.context.placement, ledger.metadata
-        has_read_only = any(bookie in placement.read_only for bookie in metadata.last_ensemble[1])
-        return has_read_only and len(placement.writable) < metadata.quorums.ack_quorum
+        limit = placement.machine_limit(metadata.ensemble_size)
+        return (
+            self.has_read_only(ledger)
+            and usable(placement.writable, placement.machines.of, limit) < metadata.ack_quorum
+        )
+
+    def has_read_only(self, ledger: LedgerWriter) -> bool:
+        """Return whether a ledger's next entries would go to a read-only bookie."""
+        return not set(ledger.metadata.last_ensemble[1]).isdisjoint(self._client.context.placement.read_only)
+
+    def can_leave_read_only(self, ledger: LedgerWriter) -> bool:
+        """Return whether other bookies could replace all the read-only ones of a ledger, and it has some."""
+        return bool(replaceable_read_only(self._client.context.placement, ledger.metadata))
+
+    @contextmanager
+    def watch_read_only(self, changed: Callable[[], None]) -> Iterator[None]:
+        """Call `changed` whenever a bookie may have become read-only."""
+        listeners = self._client.context.placement.bookies.listeners
+        listeners[changed] = None
+        try:
+            yield
+        finally:
+            del listeners[changed]
 
     async def reserve_id(self) -> int:
         """Allocate a ledger id without creating the ledger."""

@@ -80,7 +80,7 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
             failed[name] = error
     collected: Collected | None = None
     try:
-        collected = await Collector(context).collect(context.runtime.wall_ms(), lock_timeout=0)
+        collected = await Collector(context).collect(lock_timeout=0)
     except BookKeeperError as error:
         log.warning("could not clean up after publishers: %s", error)
     orphans: Orphans | None = None

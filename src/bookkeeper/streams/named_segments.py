@@ -10,7 +10,8 @@ counters show if another one did. Truncation, compaction and merging need no loc
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 
 from ..client.reader import LedgerReader
@@ -261,6 +262,15 @@ class NamedSegments:
 
     def is_blocked(self, ledger: LedgerWriter) -> bool:
         return self._ledgers.is_blocked(ledger)
+
+    def has_read_only(self, ledger: LedgerWriter) -> bool:
+        return self._ledgers.has_read_only(ledger)
+
+    def can_leave_read_only(self, ledger: LedgerWriter) -> bool:
+        return self._ledgers.can_leave_read_only(ledger)
+
+    def watch_read_only(self, changed: Callable[[], None]) -> AbstractContextManager[None]:
+        return self._ledgers.watch_read_only(changed)
 
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Start a segment in a new ledger, and return it with the ledger's writer."""

@@ -415,7 +415,7 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
 
         Raises `StagingLostError` if the named run has ended.
         """
-        path, now_ms = sink_path(self.path, sink), self.context.runtime.wall_ms()
+        path, now_ms = sink_path(self.path, sink), (await self.context.ledgers.clock.bounds()).latest
         if run is not None:
             return await self.join_staging((await join_run(self.context.tree, path, epoch, run, query, now_ms)).path)
         begun = await begin_run(self.context.tree, path, epoch, Publisher(self.context).new_run(), query, now_ms)
@@ -439,7 +439,9 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
     async def join_staging(self, path: str) -> Staging:
         """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
         await open_run(self.context.tree, path)
-        return Staging(self.context.tree, self.context.runtime, path, self.context.ledgers_of)
+        return Staging(
+            self.context.tree, self.context.runtime, path, self.context.ledgers_of, self.context.ledgers.clock
+        )
 
     async def publish_segments(
         self,
@@ -478,7 +480,7 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
         done = await publisher.publish(by_name, key, run, reset=reset, lock_timeout=lock_timeout, supersede=supersede)
         if key is not None:
             try:
-                await Collector(self.context).collect_sink(key.sink, self.context.runtime.wall_ms())
+                await Collector(self.context).collect_sink(key.sink)
             except BookKeeperError as error:
                 log.warning("sink %s: could not delete unpublished ledgers: %s", key.sink, error)
         return done
@@ -489,7 +491,7 @@ class Namespace(HidesInternals, deprecated="offloads release_offloaded segment_s
         A job's ledgers count as abandoned after `lost_after` seconds without a heartbeat. Raises `NotOwnerError` if a
         writer holds a target stream for longer than `lock_timeout` seconds.
         """
-        return await Collector(self.context, lost_after).collect(self.context.runtime.wall_ms(), lock_timeout)
+        return await Collector(self.context, lost_after).collect(lock_timeout)
 
     # --- policies ---
 

@@ -118,7 +118,7 @@ class OrphanCollector:
 
     async def _time(self) -> Reading | None:
         """Return the current time according to the bookies, or None if orphan collection must be postponed. That is the
-        case if no bookie responds, or after a metadata restore, which may have left outdated ensembles."""
+        case if too few respond, or after a metadata restore, which may have left outdated ensembles."""
         if await self._driver.gc_suspended():
             return None
         return await self._clock.read(fresh=True)

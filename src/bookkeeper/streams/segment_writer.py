@@ -40,6 +40,10 @@ class SegmentWriter:
         self._abandoned = False
 
     @property
+    def ledger(self) -> LedgerWriter:
+        return self._ledger
+
+    @property
     def size(self) -> int:
         return self._ledger.length
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -46,6 +47,15 @@ class SegmentStore(Protocol):
 
     def is_blocked(self, ledger: LedgerWriter) -> bool:
         """Return whether a ledger has read-only bookies, and too few in the cluster are writable for its ack quorum."""
+
+    def has_read_only(self, ledger: LedgerWriter) -> bool:
+        """Return whether a ledger's next entries would go to a read-only bookie."""
+
+    def can_leave_read_only(self, ledger: LedgerWriter) -> bool:
+        """Return whether other bookies could replace all the read-only ones of a ledger, and it has some."""
+
+    def watch_read_only(self, changed: Callable[[], None]) -> AbstractContextManager[None]:
+        """Call `changed` whenever a bookie may have become read-only."""
 
     async def complete(self, segment: SegmentMetadata) -> None:
         """Mark a segment as completed once its ledger is closed."""

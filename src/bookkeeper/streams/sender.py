@@ -47,6 +47,8 @@ log = logging.getLogger(__name__)
 
 REOPEN_BACKOFF = Backoff(first=0.05, longest=2.0)
 ROLL_RETRY_SECONDS = 10.0
+LEAVE_SECONDS = 2.0
+"""A writer leaves a read-only bookie after one to two times this delay, which spreads the rolls of many streams."""
 RELEASE_GRACE_SECONDS = 2.0
 """A failure is reported after the lock is released, so that the caller can reopen at once, but no later than this."""
 
@@ -105,6 +107,7 @@ class Sender:
         self._in_flight: deque[_Sent] = deque()
         self._linger = _Timer(queue.wakeup)
         self._roll_timer = _Timer(queue.wakeup)
+        self._leave_timer = _Timer(queue.wakeup)
         self._roll_postponed = False
         self._was_stranded = False
         """Whether a roll has completed a segment without a successor, and none has started since."""
@@ -150,7 +153,8 @@ class Sender:
         try:
             if self.failure is None:
                 self._interruptible = True
-                await self._serve_and_reopen()
+                with self._store.watch_read_only(self._check_bookies):
+                    await self._serve_and_reopen()
         except asyncio.CancelledError:
             if self._interruptible:  # not by `abort`: the event loop is shutting down
                 self._end_with_loop()
@@ -201,6 +205,7 @@ class Sender:
     def _reset_timers(self) -> None:
         self._linger.reset()
         self._roll_timer.reset()
+        self._leave_timer.reset()
         self._roll_postponed, self._first_sent_at = False, None
 
     async def _serve_and_reopen(self) -> None:
@@ -231,6 +236,8 @@ class Sender:
                     return
             elif segment is not None and self._is_roll_due(segment):
                 await self._roll(segment)
+            elif segment is not None and self._leave_timer.expired:
+                await self._leave_read_only(segment)
             elif item is not None:
                 await self._send(item)
                 if (sent_bytes := sent_bytes + item.size) >= BATCH_BYTES:
@@ -245,6 +252,7 @@ class Sender:
     async def _send(self, batch: Batch) -> None:
         if self._segment is None:
             self._segment = await self._start(batch.txids[batch.stored])
+            self._check_bookies()
         packer = self._segment.packer
         offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
         if not packer.has_buffered:
@@ -387,6 +395,24 @@ class Sender:
             await self._store.complete(completed)
         self._segment, self._next = self._next, None
         self._reset_timers()
+        self._check_bookies()
+
+    def _check_bookies(self) -> None:
+        if (segment := self._segment) is not None and self._store.has_read_only(segment.ledger):
+            self._leave_timer.start(LEAVE_SECONDS * (1 + segment.ledger.id % 64 / 64))
+
+    async def _leave_read_only(self, segment: SegmentWriter) -> None:
+        """End a segment that has a read-only bookie, so that the bookie can be drained. A busy writer has replaced
+        it by now. Without a spare bookie or the metadata store, the segment stays, and is checked again later."""
+        if not (self._roll_postponed or self._ownership.in_doubt) and self._store.can_leave_read_only(segment.ledger):
+            log.info(
+                "ending segment %d, because ledger %d has a read-only bookie",
+                segment.metadata.number,
+                segment.ledger.id,
+            )
+            await (self._roll(segment) if segment.packer.records else self._finish(segment))
+        self._leave_timer.reset()
+        self._check_bookies()
 
     # --- reopening ---
 

@@ -288,7 +288,7 @@ class Stream:
             return await apply(0)
         now, started = await self.context.ledgers.clock.read(fresh=True), runtime.now()
         if now is None:
-            log.warning("stream %s: no bookie confirms the time, so no segment expires by age now", self.name)
+            log.warning("stream %s: too few machines confirm the time, so no segment expires by age now", self.name)
             return await apply(NEVER_MS)
         return await apply(now.earliest, lambda: now.latest + int((runtime.now() - started) * 1000))
 
@@ -297,8 +297,8 @@ class Stream:
         segments = await self.segments.listed(NEWEST)
         if not segments or segments[-1].completed or await self.owner() is not None:
             return
-        now_ms = self.context.runtime.wall_ms()
-        if not now_ms - max_age * 1000 < segments[-1].first_txid <= now_ms:
+        now, first_txid = await self.context.ledgers.clock.read(fresh=True), segments[-1].first_txid
+        if now is not None and (first_txid <= now.earliest - max_age * 1000 or now.is_future(first_txid)):
             with suppress(NotOwnerError):
                 await self.recover(0)
 

@@ -20,7 +20,7 @@ WITHOUT_COMMAND = {
     "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
-    "few-machines", "too-few-machines",
+    "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "consumer-past-end",  # names Kafka's tool
 }  # fmt: skip

@@ -17,6 +17,7 @@ from bookkeeper.autorecovery.daemon import connected
 from bookkeeper.bookie.node.health import Health
 from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.app import app
+from bookkeeper.client.clocks import Offset, Votes
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks import CHECKS, run_checks
 from bookkeeper.doctor.checks.disks import disk_full
@@ -146,6 +147,8 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "settings-changed": (replace(SOUND, health={A: Health(changed_settings={"gcWaitTime": "1"})}), Severity.NOTE),
     "out-of-inodes": (replace(SOUND, health={A: Health(without_inodes=["/data"])}), Severity.WARNING),
     "certificate-expiry": (replace(SOUND, health={A: Health(certificates={"a.pem": 113 * DAY_MS})}), Severity.WARNING),
+    "clock-skew": (replace(SOUND, clocks=Votes(1, {"m": Offset(DAY_MS, DAY_MS)})), Severity.WARNING),
+    "time-unknown": (replace(SOUND, clocks=Votes(3, {"m": Offset(0, 0)})), Severity.NOTE),
     "few-machines": (replace(SOUND, machines=dict.fromkeys(BOOKIES, "m")), Severity.NOTE),
     "shared-machine": (replace(SOUND, ledgers=LedgerStats(shared_machine=kind(4))), Severity.WARNING),
     "misplaced": (replace(SOUND, ledgers=LedgerStats(misplaced=kind(4))), Severity.WARNING),
@@ -328,3 +331,10 @@ def test_the_files_of_a_node_are_not_called_foreign(own_mb: int, foreign_mb: int
     assert finding is not None
     assert f"other files {foreign_mb} MB, other bookies {2 * own_mb} MB" in finding.what
     assert ("remove files" in finding.advice) == is_blamed
+
+
+def test_a_group_on_too_few_machines_is_too_small():
+    ledgers = LedgerStats(group_widths={BookieGroups("ssd"): 2})
+    snapshot = replace(SOUND, groups={A: ["ssd"], B: ["ssd"]}, machines={A: "m", B: "m"}, ledgers=ledgers)
+    assert "2 writable bookies on 1 machine" in {each.name: each.what for each in run_checks(snapshot)}["small-groups"]
+    assert "small-groups" not in [each.name for each in run_checks(replace(snapshot, limits={2: 2}))]

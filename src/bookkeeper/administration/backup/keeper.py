@@ -27,7 +27,7 @@ from ...config import ServerConfiguration
 from ...errors import BookKeeperError, text_of
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.backup_status import BackupStatus, publish_status, read_statuses
+from ...metadata.backup_status import BackupStatus, publish_status, read_statuses, remove_status
 from ...metadata.formats.backup import BackupError, Header
 from ...metadata.restores import RestoreRecords
 from ...runtime import NO_SPACE, Runtime, guarded
@@ -101,6 +101,7 @@ class BackupKeeper:
         self._covered: tuple[int, bool] | None = None  # the bookies and the suspension at the newest backup
         self._error = ""
         self._skipped: list[str] = []
+        self._retired_since: dict[BackupStatus, float] = {}
 
     async def run(self) -> None:
         """Take backups until cancelled. Failures are logged, published and retried."""
@@ -214,6 +215,16 @@ class BackupKeeper:
         self._covered, self._due = covered, started + share * self._period(store)
         await directory.rotate()
         await self._publish(driver, store, "")
+        await self._remove_retired(driver)
+
+    async def _remove_retired(self, driver: MetadataDriver) -> None:
+        """Delete the status of retired machines. A wrong clock makes any look retired, so it must stay unchanged."""
+        now, wall_ms = self._runtime.now(), self._runtime.wall_ms()
+        retired = {series: each for series, each in (await read_statuses(driver)).items() if each.retired(wall_ms)}
+        self._retired_since = {each: self._retired_since.get(each, now) for each in retired.values()}
+        for series, status in retired.items():
+            if now - self._retired_since[status] > status.max_age_seconds:
+                await remove_status(driver, series)
 
     async def _write(self, driver: MetadataDriver, store: _Store) -> BackupInfo:
         time_ms = self._runtime.wall_ms()

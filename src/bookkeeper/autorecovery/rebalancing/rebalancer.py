@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -26,7 +26,7 @@ from ...types import BookieId
 from ..repair import repair_with
 from .inventory import read_inventory
 from .mover import PlannedMoves
-from .plan import Move, Plan, make_plan
+from .plan import OPEN, Move, Plan, make_plan
 from .throttle import Throttle
 
 log = logging.getLogger(__name__)
@@ -52,6 +52,9 @@ MAX_ATTEMPTS = 3
 """The attempts to move one ledger, after which other ledgers are moved instead."""
 MAX_LOCKS = 2000
 
+Release = Callable[[Collection[int]], Awaitable[bool]]
+"""Tries to get these open ledgers off the drained bookies, and returns whether any can move now."""
+
 
 @dataclass(frozen=True, slots=True)
 class Goal:
@@ -73,7 +76,15 @@ def has_rack_source(config: ClientConfiguration) -> bool:
 class Rebalancer:
     """Runs one rebalance or drain. The caller owns the open `driver` and `client`."""
 
-    def __init__(self, config: ServerConfiguration, driver: MetadataDriver, client: BookKeeper, goal: Goal) -> None:
+    def __init__(
+        self,
+        config: ServerConfiguration,
+        driver: MetadataDriver,
+        client: BookKeeper,
+        goal: Goal,
+        release: Release | None = None,
+    ) -> None:
+        self._release = release
         self._runtime = runtime = client.context.runtime
         self._config = config
         self._driver = driver
@@ -144,8 +155,13 @@ class Rebalancer:
                 if planned is not None:
                     planned(plan)
                     planned = None
-                if not plan.moves or passes >= MAX_PASSES or idle >= MAX_IDLE_PASSES:
+                if passes >= MAX_PASSES or idle >= MAX_IDLE_PASSES:
                     return plan
+                if not plan.moves:
+                    if not await self._release_open(plan):
+                        return plan
+                    passes += 1
+                    continue
                 seconds = max(PASS_SECONDS, (self._runtime.now() - started) / PLANNING_SHARE)
                 resume = await self._execute(plan, self._runtime.now() + seconds)
                 passes += not resume
@@ -156,6 +172,10 @@ class Rebalancer:
             idle = idle + 1 if moved == self.status.moved_ledgers else 0
             if idle:
                 await asyncio.sleep(RETRY_SECONDS)
+
+    async def _release_open(self, plan: Plan) -> bool:
+        blocked = [each.ledger_id for each in plan.blocked if each.reason == OPEN]
+        return bool(blocked and self._goal.drain) and self._release is not None and await self._release(blocked)
 
     async def _prepare(self) -> None:
         await self._throttle.poll()

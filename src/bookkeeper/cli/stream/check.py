@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import aclosing
 from dataclasses import asdict
 from typing import Annotated
@@ -12,7 +13,7 @@ from ... import CheckedSegment, Maintained, Namespace, Orphans
 from ...processes.notification import notify_ready
 from ...runtime import Runtime
 from ...streams.internal import GRACE_SECONDS
-from ..logs import prepare_server_output
+from ..logs import log_warnings
 from ..options import JsonOption, duration_option
 from ..output import (
     EXIT_ERROR,
@@ -113,9 +114,10 @@ def maintain(
     as_json: JsonOption = False,
 ) -> None:
     """Apply all streams' retention, compaction and merging, and clean up after dead writers and publishers."""
-    if every is not None:
-        prepare_server_output()
     target = at.target()
+    if every is not None:  # nothing else tells what was deleted
+        log_warnings()
+        logging.getLogger("bookkeeper.streams").setLevel(logging.INFO)
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
         if every is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing
+from typing import NamedTuple
 
 from ...metadata.api import BookieDirectory, LedgerStore
 from ...metadata.ledger_metadata import LedgerMetadata
@@ -24,6 +25,13 @@ SAMPLE_SECONDS = 30.0
 """How long that result is reused."""
 
 
+class Sample(NamedTuple):
+    """The bookies that the oldest ledgers name, and whether those are all ledgers."""
+
+    in_use: Collection[BookieId]
+    is_complete: bool
+
+
 class AbsentBookies:
     """Ranks the members of the cluster that are down or read-only."""
 
@@ -32,20 +40,24 @@ class AbsentBookies:
         self._discovery = discovery
         self._ledgers = ledgers
         self._sampling = asyncio.Lock()  # a broker opens many partitions at once
-        self._in_use: set[BookieId] = set()
+        self._sample = Sample((), False)
         self._expires = float("-inf")
 
     async def ranked(self, writable: Collection[BookieId], read_only: Collection[BookieId]) -> list[BookieId]:
         """List the absent bookies, the likeliest to accept writes again first. Raises `MetadataError`."""
         absent = (await self._discovery.list_all()).value.difference(writable)
-        if len(absent) > 1:
-            async with self._sampling:
-                if self._runtime.now() >= self._expires:
-                    self._in_use = await self._sample()
-                    self._expires = self._runtime.now() + SAMPLE_SECONDS
-        return sorted(absent, key=lambda bookie: (bookie not in self._in_use, bookie in read_only, bookie))
+        in_use = (await self.sample()).in_use if len(absent) > 1 else ()
+        return sorted(absent, key=lambda bookie: (bookie not in in_use, bookie in read_only, bookie))
 
-    async def _sample(self) -> set[BookieId]:
+    async def sample(self) -> Sample:
+        """Return a recent sample of the bookies in use. Raises `MetadataError`."""
+        async with self._sampling:
+            if self._runtime.now() >= self._expires:
+                self._sample = await self._read_sample()
+                self._expires = self._runtime.now() + SAMPLE_SECONDS
+        return self._sample
+
+    async def _read_sample(self) -> Sample:
         named: set[BookieId] = set()
         count = 0
         async with aclosing(records(self._ledgers)) as found:
@@ -55,4 +67,4 @@ class AbsentBookies:
                 count += 1
                 if count == SAMPLE_LEDGERS:
                     break
-        return named
+        return Sample(named, count < SAMPLE_LEDGERS)

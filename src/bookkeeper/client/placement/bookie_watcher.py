@@ -7,6 +7,7 @@ locations fails. Lists are sorted, so that a seeded random choice is reproducibl
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 
 from ...config import ClientConfiguration
@@ -52,6 +53,9 @@ class BookieWatcher:
         self._registered: dict[BookieId, ReplicaClass] = {}
         self._slow_until: dict[BookieId, float] = {}
         self._failed_until: dict[BookieId, float] = {}
+        self._left_at: dict[BookieId, float] = {}
+        self.listeners: dict[Callable[[], None], None] = {}
+        """Called after each update of the lists while some bookie is read-only."""
         self._version = 0
         self._changed = asyncio.Event()
         self._update_lock = asyncio.Lock()
@@ -119,11 +123,18 @@ class BookieWatcher:
             self.writable = listed
         else:
             self.readonly = listed
+        self._left_at |= dict.fromkeys(self._registered, self._runtime.now())
         self._registered = dict.fromkeys(self.readonly, ReplicaClass.READ_ONLY)
         self._registered |= dict.fromkeys(self.writable, ReplicaClass.LOCAL)
         self._version += 1
         self._changed.set()
         self._changed = asyncio.Event()
+        for listener in self.listeners if self.readonly else ():
+            listener()
+
+    def absent_seconds(self, bookie: BookieId) -> float:
+        """Return the time since a bookie was last registered; infinity if this client never saw it."""
+        return 0.0 if bookie in self._registered else self._runtime.now() - self._left_at.get(bookie, -math.inf)
 
     async def changed(self, writable: tuple[BookieId, ...]) -> None:
         """Wait until the list of writable bookies differs from `writable`."""

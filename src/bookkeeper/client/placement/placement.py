@@ -326,7 +326,7 @@ class EnsemblePlacement:
             return None
         outside = set(self.outsiders(custom_metadata, (*self.writable, *absent)))
         writable = [bookie for bookie in self._choosable() if bookie not in outside]
-        limit = self._limit(quorums.ensemble_size)
+        limit = self.machine_limit(quorums.ensemble_size)
         taken = Counter(map(self.machines.of, writable))
         fewest = max(1, quorums.ensemble_size - usable(writable, self.machines.of, limit))
         eligible = []
@@ -441,7 +441,7 @@ class EnsemblePlacement:
     def _in_quarantine(self, bookie: BookieId) -> bool:
         return (bookie in self._quarantined or self._avoided(bookie)) and bookie not in self._left
 
-    def _limit(self, ensemble_size: int) -> int:
+    def machine_limit(self, ensemble_size: int) -> int:
         """Return the most bookies that an ensemble may have on one machine."""
         return ensemble_size if self._share_hosts else self.machines.limit(ensemble_size)
 
@@ -450,18 +450,18 @@ class EnsemblePlacement:
     ) -> Collection[BookieId]:
         """Return the excluded bookies `out`, extended so that the policy cannot exceed the limit per machine. A custom
         policy gets a plain set, all of whose methods it may use."""
-        if (limit := self._limit(quorums.ensemble_size)) < quorums.ensemble_size:
+        if (limit := self.machine_limit(quorums.ensemble_size)) < quorums.ensemble_size:
             out.limit_per_machine(limit, preferred)
         return out if type(policy) in POLICIES.values() else set(out)
 
     def _full_machines(self, members: Sequence[BookieId], ensemble_size: int) -> list[str]:
         """List the machines on which these members of an ensemble leave no room for another."""
-        limit, machines = self._limit(ensemble_size), [*map(self.machines.of, members)]
+        limit, machines = self.machine_limit(ensemble_size), [*map(self.machines.of, members)]
         return machines if limit == 1 else [machine for machine in machines if machines.count(machine) >= limit]
 
     def _repeats_machines(self, ensemble_size: int) -> bool:
         """Whether an ensemble has several machines, but too few for one bookie on each."""
-        return 1 < self._limit(ensemble_size) < ensemble_size
+        return 1 < self.machine_limit(ensemble_size) < ensemble_size
 
     def _confined_by_target(self, ensemble: Sequence[BookieId], write_quorum: int, index: int) -> dict[BookieId, int]:
         """For each bookie that could replace `ensemble[index]`, count the write sets that would be on one machine."""
@@ -485,7 +485,7 @@ class EnsemblePlacement:
         if len(set(machines)) == len(machines):
             return []
         self._follow()
-        limit = self._limit(len(ensemble))
+        limit = self.machine_limit(len(ensemble))
         if limit not in self._writable_sizes:
             self._writable_sizes[limit] = usable(self._choosable(), self.machines.of, limit)
         if self._writable_sizes[limit] < len(ensemble):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, disks, ledgers, machines, members, repair, settings
+from . import backups, bookies, clocks, disks, ledgers, machines, members, repair, settings
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
@@ -47,6 +47,8 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     disks.nearly_full,
     members.etcd_member_down,
     members.etcd_two_members,
+    clocks.clock_skew,
+    clocks.time_unknown,
     backups.backup_overdue,
     backups.backup_failing,
     repair.repair_needs_space,

@@ -84,9 +84,12 @@ def outside_groups(snapshot: Snapshot) -> Finding | None:
 def small_groups(snapshot: Snapshot) -> Finding | None:
     found = []
     for groups, needed in snapshot.ledgers.group_widths.items():
-        count = sum(groups.tier(assigned) is not None for assigned in snapshot.groups.values())
-        if count < min(needed, len(snapshot.writable)):
-            found.append(f"{groups} ({counted(count, 'writable bookie')}, ensemble size {needed})")
+        members = [bookie for bookie, assigned in snapshot.groups.items() if groups.tier(assigned) is not None]
+        if (count := snapshot.count_usable(members, needed)) < min(
+            needed, snapshot.count_usable(snapshot.writable, needed)
+        ):
+            machines = f" on {counted(snapshot.count_machines(members), 'machine')}" * (count < len(members))
+            found.append(f"{groups} ({counted(len(members), 'writable bookie')}{machines}, ensemble size {needed})")
     if not found:
         return None
     return Finding(

@@ -274,10 +274,10 @@ class CompactionChecker:
         return row.offset < log.truncated_to or (max_age is not None and self._has_passed(max_age, _created_at(row)))
 
     def _has_passed(self, seconds: float, since: float) -> bool:
-        """Whether the cluster may believe that this much time has passed. Two wrong clocks can outvote the others."""
+        """Whether the cluster may believe that this much time has passed. It may if most clocks are wrong."""
         if self._now() - since >= seconds - CLOCK_ERROR:
             return True
-        return sum(machine.wall_offset_ms != 0 for machine in self._world.machines.values()) > 1
+        return not self._cluster.most_clocks_are_right()
 
 
 def _created_at(row: Row) -> float:

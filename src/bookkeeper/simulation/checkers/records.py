@@ -251,8 +251,8 @@ class RecordChecker:
         copies = [entry for ledger_id, entry in record.entries if ledger_id == segment.stored_in]
         if segment.ledger_id in self._visible and copies and self._metadata.current(segment.stored_in or 0) is not None:
             return
-        wrong_clocks = sum(machine.wall_offset_ms != 0 for machine in self._cluster.world.machines.values())
-        if stream.max_age is None or (self._now() - record.offered_at < stream.max_age and wrong_clocks < 2):
+        knows_time = self._cluster.most_clocks_are_right()
+        if stream.max_age is None or (self._now() - record.offered_at < stream.max_age and knows_time):
             raise Violation(f"a live record was deleted: {self._describe(record)}, with retention {stream.max_age}")
         self._cluster.world.feature("retention")
 

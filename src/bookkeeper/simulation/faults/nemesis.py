@@ -141,6 +141,18 @@ class Nemesis:
             or f"disks of {name}" in self.pending_undo
         )
 
+    def skew(self, names: Collection[str], ms: int) -> None:
+        """Move the wall clocks of these hosts until `stop`."""
+
+        def restore(name: str, offset_ms: int) -> None:
+            self.cluster.machine(name).wall_offset_ms = offset_ms
+
+        self.cluster.skewed.update(names)
+        for name in names:
+            machine = self.cluster.machine(name)
+            self.pending_undo.setdefault(f"clock of {name}", partial(restore, name, machine.wall_offset_ms))
+            machine.wall_offset_ms += ms
+
     def later(self, delay: float, call: Callable[..., object], *args: object) -> None:
         self.world.loop.call_later(delay, call, *args)
 

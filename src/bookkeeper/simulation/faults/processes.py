@@ -73,5 +73,5 @@ def freeze(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault("wall clock jump", lossless=True)
 def jump_wall_clock(nemesis: Nemesis, fault: Fault) -> bool:
-    nemesis.cluster.machine(fault.target).wall_offset_ms += (fault.amount - 30) * 60_000
+    nemesis.skew(nemesis.cluster.on_machine_of(fault.target), (fault.amount - 30) * 60_000)
     return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -178,6 +178,8 @@ class SimulatedCluster:
         self._stop_requested: dict[str, Incarnation] = {}
         self.exit_codes: dict[str, ExitCode] = {}
         """The exit code with which each bookie last stopped or failed to start."""
+        self.skewed: set[str] = set()
+        """The hosts whose clocks a fault has changed at some time."""
         self.session_timeout_ms = SESSION_TIMEOUT_MS
         self._settings = {**BOOKIE_SETTINGS, **(settings or {})}
         self._client_settings = dict(client_settings or {})
@@ -192,6 +194,12 @@ class SimulatedCluster:
         """List the bookies that have the `machineId` of this one, or only itself if it has none."""
         ids = {each: self.overrides.get(each, {}).get("machineId", each) for each in self.names}
         return [each for each in self.names if ids[each] == ids[name]]
+
+    def most_clocks_are_right(self, without: Collection[str] = ()) -> bool:
+        """Whether most of the bookies' machines have always had the right time, not counting those of `without`."""
+        wrong = {*self.skewed, *without, *(name for name in self.names if self.machine(name).wall_offset_ms)}
+        machines = {tuple(self.on_machine_of(name)) for name in self.names}
+        return 2 * sum(map(wrong.isdisjoint, machines)) > len(machines)
 
     def setting(self, name: str, setting: str) -> Any:
         """Return the value of `setting` for the bookie on machine `name`, including any override."""

@@ -7,7 +7,7 @@ segments after them are *dirty*.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
 from ..compaction_policy import CompactionPolicy
@@ -26,16 +26,20 @@ class Choice:
         policy: CompactionPolicy,
         now_ms: int,
         unread: DLSN | None,
-        final_tombstone: int | None = None,
+        final_tombstone: int | None,
+        completed_ms: Mapping[int, int],
     ) -> None:
         """Choose the segments to compact, stopping before `unread`, the slowest subscriber's position.
 
         `final_tombstone` is the number of the segment with the stream's last record, if that is a tombstone. It stays
         until a later record exists, because some Kafka clients never reach the end of a log that ends in a gap.
+        `completed_ms` bounds the completion times by segment number. The minimum lag counts from those, since a
+        record's own time comes from a single clock.
         """
         self.final_tombstone = final_tombstone
         self._policy = policy
         self._now_ms = now_ms
+        self._completed_ms = completed_ms
         completed = retained(list(takewhile(lambda each: each.completed, segments)))
         read = list(takewhile(lambda each: unread is None or each.end <= unread, completed))
         self._held = any(each.cleaned is None or self._removable(each) for each in completed[len(read) :])
@@ -60,7 +64,8 @@ class Choice:
         return 0.0 if self._held else max(min([*waits, *map(self._tombstones_left, self.clean)]), 0.0)
 
     def _min_lag_left(self, segment: SegmentMetadata) -> float:
-        return self._policy.min_lag - self._age(segment, segment.last_txid) if self._policy.min_lag else 0.0
+        lag = self._policy.min_lag
+        return lag - (self._now_ms - self._completed_ms[segment.number]) / 1000 if lag else 0.0
 
     def _max_lag_left(self) -> float:
         if self._policy.max_lag is None or not self.dirty:

@@ -59,6 +59,9 @@ PUBLISH_BYTES = 256 << 20
 MAX_WAITING = 1000
 """With more publications in their grace period, compactions are spaced out so that their list stays short."""
 
+MAX_DOUBT_MS = 86_400_000
+"""Compaction waits while the time is less certain, since tombstones and old ledgers would stay that much longer."""
+
 KEEP_ALIVE_SECONDS = 60.0
 RETRY_SECONDS = 60.0
 CONCURRENT_LEDGERS = 16
@@ -136,8 +139,8 @@ class Compactor:
             return self._result
         if grace is None and isinstance(last := (await self._settings.own()).get(LAST_GRACE), int | float):
             grace = last
-        if (now := await context.ledgers.clock.read(fresh=True)) is None:
-            log.warning("stream %s: no bookie confirms the time, so it is not compacted now", self._paths.name)
+        if (now := await context.ledgers.clock.read(fresh=True)) is None or now.latest - now.earliest > MAX_DOUBT_MS:
+            log.warning("stream %s: too few machines confirm the time, so it is not compacted now", self._paths.name)
             return Compacted(due_in=0.0)
         self._clock, self._started = now, context.runtime.now()
         waiting = await self._collect(leftovers, grace, orphan_grace)  # first, since the bookies may be full
@@ -186,7 +189,9 @@ class Compactor:
 
     async def _choose(self, policy: CompactionPolicy) -> Choice:
         segments, unread = await self._history.segments(), await self._truncation.unread()
-        return Choice(segments, policy, self._earliest_ms(), unread, await self._final_tombstone(segments))
+        lag = policy.min_lag
+        completed = await self._truncation.completion_times(segments, lag, self._latest_ms()) if lag else {}
+        return Choice(segments, policy, self._earliest_ms(), unread, await self._final_tombstone(segments), completed)
 
     async def _final_tombstone(self, segments: Sequence[SegmentMetadata]) -> int | None:
         """Return the number of the clean segment whose last record is a tombstone that no record follows, if any."""

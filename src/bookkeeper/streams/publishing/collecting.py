@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError
@@ -48,12 +49,13 @@ class Collector:
         self._namespace = context.path
         self._publisher = Publisher(context)
         self._delete_ledger = context.ledgers.delete
+        self._clock = context.ledgers.clock
         self._lost_after_ms = lost_after * 1000
         self._finished: list[str] = []
         self._given_up: list[str] = []
         self._ledgers: list[int] = []
 
-    async def collect(self, now_ms: int, lock_timeout: float | None) -> Collected:
+    async def collect(self, lock_timeout: float | None) -> Collected:
         """Finish every sink's interrupted commit, delete the sinks' unused ledgers, and return what was done. Raises
         `NotOwnerError` if a writer has locked a stream that such a commit must append to."""
         sinks = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
@@ -61,10 +63,10 @@ class Collector:
             sink = unquote(quoted)
             if await self._publisher.finish(sink, lock_timeout):
                 self._finished.append(sink)
-            await self.collect_sink(sink, now_ms)
+            await self.collect_sink(sink)
         return Collected(self._finished, self._given_up, self._ledgers)
 
-    async def collect_sink(self, sink: str, now_ms: int) -> None:
+    async def collect_sink(self, sink: str) -> None:
         """Delete the unused ledgers and the metadata left by one sink's finished or abandoned writes (staging runs)."""
         path = f"{sink_path(self._namespace, sink)}/{STAGING}"
         listing = await self._tree.children(path, fresh=True)
@@ -74,7 +76,7 @@ class Collector:
             except StagingLostError:
                 continue  # another client has deleted it
             marker, _ = await self._publisher.load(sink)
-            if run.state is RunState.OPEN and not await self._give_up(run, marker, now_ms):
+            if run.state is RunState.OPEN and not await self._give_up(run, marker):
                 continue
             await self._clean_unless_publishing(run, marker)
 
@@ -97,12 +99,21 @@ class Collector:
             return  # its ledgers are still becoming segments
         await self._clean(run.path)
 
-    async def _give_up(self, run: Run, marker: Marker | None, now_ms: int) -> bool:
+    async def _give_up(self, run: Run, marker: Marker | None) -> bool:
         """Mark a sink's write attempt as abandoned, so that its ledgers get deleted, if its heartbeat expired or its
         batch is already committed. Return whether the attempt was marked."""
         same = marker is not None and run.query == marker.query
         late = same and marker is not None and run.epoch <= marker.epoch
-        return (late or now_ms - run.time > self._lost_after_ms) and await self._sweep(run)
+        return (late or await self._is_lost(run)) and await self._sweep(run)
+
+    async def _is_lost(self, run: Run) -> bool:
+        """Return whether a run's heartbeat has expired. One that was sent without knowing the time counts from now."""
+        if self._lost_after_ms <= 0:
+            return True
+        if (now := await self._clock.bounds()).is_future(run.time):
+            with suppress(RecordChanged, NoSuchRecord):
+                await self._tree.commit([replace(run, time=now.latest).becoming(RunState.OPEN)])
+        return now.earliest - run.time > self._lost_after_ms
 
     async def _sweep(self, run: Run) -> bool:
         """Mark a staged write as abandoned, to allow its cleanup. Return False if it was changed concurrently."""

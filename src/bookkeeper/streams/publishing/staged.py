@@ -19,6 +19,7 @@ from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuch
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
 from ..arguments import checked_batch
+from ..clock import ClusterClock
 from ..errors import (
     CorruptEntryError,
     StagingLostError,
@@ -41,13 +42,19 @@ class Staging:
     `Namespace.publish_segments`. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
     def __init__(
-        self, tree: RecordTree, runtime: Runtime, path: str, ledgers: Callable[[str], Awaitable[StreamLedgers]]
+        self,
+        tree: RecordTree,
+        runtime: Runtime,
+        path: str,
+        ledgers: Callable[[str], Awaitable[StreamLedgers]],
+        clock: ClusterClock | None = None,
     ) -> None:
         self.path = path
         """The run's path; pass it to `join_staging` in other processes."""
         self._tree = tree
         self._runtime = runtime
         self._ledgers = ledgers
+        self._clock = clock
 
     async def open_segment(self, stream: str, policy: WritePolicy | None = None) -> StagedSegment:
         """Start an unpublished segment for a stream, in a new ledger with the stream's replication.
@@ -102,7 +109,8 @@ class Staging:
     async def beat(self, after: float = 0.0) -> None:
         """Send a heartbeat that protects the staged ledgers from cleanup, unless one was sent in the last `after`
         seconds. Raises `StagingLostError`."""
-        await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
+        now_ms = self._runtime.wall_ms() if self._clock is None else (await self._clock.bounds()).latest
+        await beat(self._tree, self.path, now_ms, after * 1000)
 
 
 class StagedSegment(HidesInternals, internal="append_bodies append_large"):

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ..clock import TOLERANCE_MS
+from ...client.clocks import TOLERANCE_MS
 from ..formats.segment import SegmentMetadata
 
 Sightings = tuple[tuple[int, int], ...]

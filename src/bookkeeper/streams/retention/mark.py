@@ -12,6 +12,7 @@ offloaded copies too. Retention and offload advance only `before`, which hides o
 `deleted_tag` (optional) tells that segment apart from others that had the same number (see the `tags` module).
 
 `seen` (optional, pairs of segment number and time): when retention first saw segments completed (`ages`).
+`seen_dirty` (optional): the same for compaction's minimum lag, which keeps its sightings for a different time.
 
 `before` never decreases. The mark is written before segments are flagged as truncated, and each such transaction checks
 the mark's version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
@@ -47,6 +48,7 @@ class Mark:
     """Offloaded records before this position are truncated too."""
     deleted: DLSN = NOWHERE
     seen: Sightings = ()
+    seen_dirty: Sightings = ()
 
     @property
     def unchanged(self) -> Check:
@@ -108,6 +110,7 @@ class _Stored(NamedTuple):
     deleted: str | None = None
     deleted_tag: int | None = None
     seen: Sightings | None = None
+    seen_dirty: Sightings | None = None
 
 
 _FORMAT = RecordFormat(_Stored, "truncation mark", Style.SORTED, StreamMetadataError, optional=_Stored._fields[1:])
@@ -116,7 +119,8 @@ _FORMAT = RecordFormat(_Stored, "truncation mark", Style.SORTED, StreamMetadataE
 def _encode(mark: Mark) -> bytes:
     discarded, deleted = (stored_text(each) if each > NOWHERE else None for each in (mark.discarded, mark.deleted))
     before, superseded = stored_text(mark.before), mark.superseded or None
-    return _FORMAT.encode(_Stored(before, superseded, discarded, deleted, mark.deleted.tag, mark.seen or None))
+    seen = mark.seen or None, mark.seen_dirty or None
+    return _FORMAT.encode(_Stored(before, superseded, discarded, deleted, mark.deleted.tag, *seen))
 
 
 def _position(text: str | None, tag: int | None = None) -> DLSN:
@@ -129,4 +133,5 @@ def _mark(path: str, node: Node) -> Mark:
     with _FORMAT.decoding(node.data, path) as found:
         before, discarded = _position(found.before), _position(found.discarded)
         deleted = _position(found.deleted, found.deleted_tag)
-        return Mark(path, before, node.version, found.superseded or 0, discarded, deleted, found.seen or ())
+        seen = found.seen or (), found.seen_dirty or ()
+        return Mark(path, before, node.version, found.superseded or 0, discarded, deleted, *seen)

@@ -83,7 +83,7 @@ class StreamPolicy:
         policy = explicit or self.write or WritePolicy()
         limits = [
             self.retention.age_limit if self.retention else None,
-            self.compaction.max_lag if self.compaction else None,
+            _longest_open(self.compaction) if self.compaction else None,
         ]
         limit = min((each for each in limits if each is not None), default=None)
         if limit is None:
@@ -97,6 +97,11 @@ class StreamPolicy:
         if self.replication is None:
             return default
         return replace(self.replication, password=default.password)
+
+
+def _longest_open(policy: CompactionPolicy) -> float | None:
+    """Return how long a segment may stay open so that the minimum lag, which follows, ends within the maximum lag."""
+    return None if policy.max_lag is None else max(policy.max_lag - policy.min_lag, policy.max_lag / 10)
 
 
 def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, Any]:

@@ -258,6 +258,17 @@ class Truncation:
 
         return with_safe_times(segments, (await self._update_mark(change)).seen, seen_ms)
 
+    async def completion_times(
+        self, segments: Sequence[SegmentMetadata], min_lag: float, seen_ms: int
+    ) -> dict[int, int]:
+        """Return upper bounds of the segments' completion times by number, for compaction. Works like `_dated`."""
+
+        async def change(mark: Mark) -> Mark:
+            return replace(mark, seen_dirty=with_sighting(mark.seen_dirty, segments, seen_ms, min_lag))
+
+        dated = with_safe_times(segments, (await self._update_mark(change)).seen_dirty, seen_ms)
+        return {each.number: each.completed_ms for each in dated}
+
     async def apply(
         self,
         policy: RetentionPolicy,
@@ -282,6 +293,8 @@ class Truncation:
         if gone and in_force is not None and not await in_force():
             gone = []
         before = cut(policy, gone)
+        if before is not None and (live := [each for each in gone if each.truncation is not TRUNCATED]):
+            self._log_expiry(live, policy, now_ms)  # first, so that no crash leaves a deletion unexplained
         begins = await (self.finish() if before is None else self.truncate(before, discard=False))
         deleted = await self.delete_truncated(gone)
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
@@ -291,6 +304,17 @@ class Truncation:
                 "stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].last_number
             )
         return Retained(begins, deleted)
+
+    def _log_expiry(self, segments: Sequence[SegmentMetadata], policy: RetentionPolicy, now_ms: int) -> None:
+        age, records = (now_ms - segments[-1].completed_ms) / 1000, sum(each.stored_records for each in segments)
+        if policy.max_age is not None and age > policy.max_age:
+            reason = f"they are at least {age:.0f} s old, and the limit is {policy.max_age:.0f} s"
+        else:
+            reason = "the stream exceeds its size limit"
+        log.info(
+            "stream %s: retention deletes segments %d to %d with %d records, because %s",
+            *(self._paths.name, segments[0].number, segments[-1].last_number, records, reason),
+        )
 
     async def _decisive(
         self, policy: RetentionPolicy, now_ms: int, unread: DLSN | None, before: DLSN

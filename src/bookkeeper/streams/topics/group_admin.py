@@ -117,8 +117,7 @@ class GroupAdmin:
         chosen = await self._partitions(await self._read_stopped(name), topic, partitions)
         context = self._namespace.context
         epoch = epoch_of(await context.client.context.driver.next_ledger_id())
-        clock = await context.ledgers.clock.read()
-        now_ms = context.runtime.wall_ms() if clock is None else clock.latest
+        now_ms = (await context.ledgers.clock.bounds()).latest
         found = await gather_bounded(partial(self._offset, to), chosen, CONCURRENT_STREAMS)
         offsets = {
             (each.name, index): CommittedOffset(offset, each.id, epoch, "", now_ms)

@@ -51,7 +51,7 @@ class CompactedTopic:
             producer_id = checked(await client.call(None, "InitProducerId", transactional_id=None))["producer_id"]
             sequence = 0
             while not self._programs.stopped:
-                records, codec = self._keyed.offer(bk, rng), rng.choice(CODECS)
+                records, codec = self._keyed.offer(rng), rng.choice(CODECS)
                 sent = [KafkaRecord(each.value, each.key, each.event_ms or 0, tuple(each.headers)) for each in records]
                 batch = encode_batch(sent, (producer_id, 0, sequence), codec, compress(codec, encode_records(sent)))
                 self._acknowledged(await self._kafka.send(client, TOPIC, batch), batch, records)

@@ -12,7 +12,7 @@ from ...checkers.isolation import HOSTILE_SETTINGS
 from ...checkers.records import MERGED
 from ...faults import data_loss, outages
 from ...faults.lasting import LASTING
-from ...faults.machines import POWER_OFF_MACHINE, RESTART_MACHINE
+from ...faults.machines import CUT_OFF_MACHINE, PAUSE_MACHINE, POWER_OFF_MACHINE, RESTART_MACHINE, SKEW_MACHINE
 from ...faults.plan import COMPACTION_STEP, KINDS, MORE_TRIGGERS, Target
 from ...faults.store import REFUSE_RECORDS, STALL
 from ..ledgers.configuration import (
@@ -26,6 +26,7 @@ from ..ledgers.configuration import (
 )
 from ..options import Options
 from ..planned_faults import PACKING
+from .drains import DRAINED
 from .liveness import STRANDED
 from .machines import MACHINE_RESTARTED
 
@@ -40,6 +41,7 @@ PROCEDURES = (
     "reuse a name",
     "truncate",
     MACHINE_RESTARTED,
+    DRAINED,
 )
 BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads", MERGED, PACKING)
 COMPACTION = (COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED, "subscriber", "a crash during compaction")
@@ -94,6 +96,8 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.settings["packedFencesThreshold"] = rng.choice((1, 1, 1, 3, 0))
     _add_groups(rng, run)
     _add_machines(rng, run)
+    if not STREAM_WRITERS.isdisjoint(run.programs) and rng.random() < 0.2:
+        run.programs["drainers"] = 1
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings
@@ -163,7 +167,8 @@ def _add_machines(rng: random.Random, run: Configuration) -> None:
     run.machines = (*machines, machines[0], *subset(rng, (rng.choice(machines),), 0.5))
     run.engines = tuple(run.engines[number % len(run.engines)] for number in range(run.bookies))
     if not run.acknowledges_early and outages.LONG_OUTAGE not in run.kinds:
-        run.kinds += (RESTART_MACHINE, POWER_OFF_MACHINE)
+        run.kinds += (RESTART_MACHINE, POWER_OFF_MACHINE, PAUSE_MACHINE, CUT_OFF_MACHINE)
+    run.kinds += (SKEW_MACHINE,) * (1 if STREAM_WRITERS.isdisjoint(run.programs) else 4)
 
 
 def _add_compaction(rng: random.Random, run: Configuration) -> None:

@@ -33,7 +33,7 @@ from ...checkers.records import RecordChecker
 from ...faults.nemesis import Nemesis
 from ...faults.plan import COMPACTION_STEP
 from ...world.loop import MACHINE
-from ...world.world import Incarnation
+from ...world.world import EPOCH_MS, Incarnation
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs, eventually
 from ..simulation import Simulation
@@ -89,9 +89,9 @@ class KeyedPrograms:
         for name in self._names:
             await self._create(namespace_of(self._sim, bk), name, name != NAMES[1] or self._rng.random() < 0.3)
 
-    def offer(self, bk: BookKeeper, rng: random.Random) -> list[KeyedRecord]:
+    def offer(self, rng: random.Random) -> list[KeyedRecord]:
         """Return a batch of new values and tombstones. A header makes each record unique."""
-        keys, now_ms = self._keys, bk.context.runtime.wall_ms()
+        keys, now_ms = self._keys, EPOCH_MS + int(self._sim.world.loop.time() * 1000)  # the checker needs true times
         serials = [b"%d" % next(self._serials) for _ in range(rng.randint(1, 5))]
         values = (None, None, b"", *[b"v" * (1 + self._padding)] * 5)
         return [KeyedRecord(rng.choice(values), rng.choice(keys), (("serial", each),), now_ms) for each in serials]
@@ -132,7 +132,7 @@ class KeyedPrograms:
         namespace, name = namespace_of(self._sim, bk), self._choose(rng)
         async with namespace.open_writer(name, policy=policy, lock_timeout=LOCK_SECONDS, keyed=True) as writer:
             for _ in range(rng.randint(1, 2 if self.has_topic else 8)):
-                records = self.offer(bk, rng)
+                records = self.offer(rng)
                 stored = await writer.append_batch([each.encode() for each in records], as_sets=rng.random() < 0.2)
                 self.checker.acknowledged(records, stored.sequence_ids[0])
                 if self._programs.stopped:
@@ -293,8 +293,8 @@ class KeyedPrograms:
 
     async def _write_keyless(self, namespace: Namespace, name: str) -> None:
         """Store records without a key among others, which is possible only before compaction is enabled."""
-        records = [replace(each, key=None) for each in self.offer(namespace.client, self._rng)]
-        records += self.offer(namespace.client, self._rng)
+        records = [replace(each, key=None) for each in self.offer(self._rng)]
+        records += self.offer(self._rng)
         with suppress(BookKeeperError):
             async with namespace.open_writer(name, lock_timeout=LOCK_SECONDS, keyed=True) as writer:
                 stored = await writer.append_batch([each.encode() for each in records])

@@ -24,7 +24,7 @@ from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.sink_options import MergePolicy
 from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
-from ....streams.names.namespaces import bind
+from ....streams.names.namespaces import CLUSTER, bind
 from ....streams.namespace import Namespace
 from ....streams.tags import ledger_ids
 from ....streams.topics import Topics
@@ -71,6 +71,7 @@ class StreamPrograms:
         """Create the namespace, a stream with retention, one with records, and the topic."""
         namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("namespace")
         await bind(bk.context.driver.tree, PATH, encode_binding(Binding.to(URI)))
+        await bk.context.driver.tree.create(f"{PATH}/{CLUSTER}", (await bk.context.driver.instance_id() or "").encode())
         replication = Replication(*self._programs.configuration.stream_quorums)
         await namespace.set_policy(StreamPolicy(replication=replication, merging=self._merging_policy()))
         if self._merges:

@@ -39,6 +39,7 @@ from ..ledgers.programs import Programs, eventually, recover_and_verify, time_li
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
 from .configuration import KEYED_WRITERS, STREAM_WRITERS, draw_combined
+from .drains import Drains
 from .keyed_streams import KeyedPrograms
 from .liveness import Liveness
 from .machines import MachineChecks
@@ -89,6 +90,7 @@ class CombinedWorkload:
         self._streams: StreamPrograms | None = None
         self._keyed: KeyedPrograms | None = None
         self._verify_topic: Callable[[BookKeeper], Awaitable[None]] | None = None
+        self._drains: Drains | None = None
         self._restorer: Restorer | None = None
         for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
             self.cluster.overrides[name] = {"ledgerStorageClass": engine}
@@ -143,6 +145,8 @@ class CombinedWorkload:
             self._replicas.heal()
         self.world.note("nemesis", "the faults have ended")
         await clients.wait_stopped()
+        if self._drains is not None:
+            self._drains.read_only.close()
         corrupt = self.world.options.network.corrupt_chance
         self.world.options = WorldOptions(NetworkOptions(fragment_chance=0.0, corrupt_chance=corrupt))
         self.world.heal()
@@ -181,6 +185,9 @@ class CombinedWorkload:
             if self._keyed is not None:
                 table |= (topic := CompactedTopic(self.sim, programs, kafka, self._keyed)).table
                 self._verify_topic = topic.verify
+        if "drainers" in self.configuration.programs:
+            self._drains = Drains(self.sim, self._streams.checker)
+            table["drainers"] = "drainer", self._drains.operate
         return table | self._streams.table
 
     async def _restore(self, clients: Clients) -> None:
@@ -236,6 +243,8 @@ class CombinedWorkload:
             await self._await_health()
         if self._machines is not None and not self.faults.lost and not self.configuration.acknowledges_early:
             await self._machines.restart_a_machine()
+        if self._drains is not None:
+            await self._on_verifier(self._check_drain(self._drains))
         if variant == "scrubbing":
             await self._await_scrubbing()
         for name in self.cluster.names:
@@ -255,6 +264,12 @@ class CombinedWorkload:
             await self.cluster.stop_bookie_only(name)
         await asyncio.sleep(CLOSE_SECONDS)
         check_leaks(self.world, self.faults.live)
+
+    async def _check_drain(self, drains: Drains) -> None:
+        async with self._client(VERIFIER) as bk:
+            placement = bk.context.placement
+            if placement.machines.count(placement.writable) > self.configuration.stream_quorums[0]:
+                await drains.verify(bk)
 
     async def _finish_compaction(self, keyed: KeyedPrograms) -> None:
         """Check the keyed streams, let compaction finish, and check again. This comes last: it advances the clocks."""
