@@ -9,6 +9,7 @@ import pytest
 
 from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
+from bookkeeper.autorecovery.repair import Repair
 from bookkeeper.autorecovery.space import Space
 from bookkeeper.client.placement.mapping import assign, read_assignments
 from bookkeeper.client.placement.usage import capacities
@@ -130,6 +131,29 @@ def test_the_first_bookie_to_return_does_not_take_over_what_writers_marked(clean
         assert not [copy for each in writers for copy in await bad_copies(s, op.bk, each.id)]
 
     on_machines("aaabc", scenario)
+
+
+def test_a_bookie_that_returns_during_the_check_keeps_its_replica(monkeypatch):
+    async def scenario(s):
+        async def slow(*arguments, fill_gaps=Repair.fill_gaps):
+            damages = await fill_gaps(*arguments)
+            await asyncio.sleep(20)
+            return damages
+
+        op, writer = await Operator.of(s), await s.create(await s.connect("w"))
+        monkeypatch.setattr(Repair, "fill_gaps", slow)
+        await stop(s, "a")
+        await s.append(writer, 3)
+        await close(s, writer)
+        before = s.stored(writer)
+        await healers(s, "h", lostBookieRecoveryDelay=DELAY)
+        await asyncio.sleep(2)
+        await start(s, "a")
+        monkeypatch.undo()
+        await op.until_unmarked()
+        assert s.stored(writer) == before
+
+    on_machines("aabc", scenario)
 
 
 def test_a_lost_machine_is_repaired_after_one_delay_even_if_it_had_most_bookies():

@@ -200,11 +200,8 @@ class ReplicationWorker:
         recheck_after = 0.0
         try:
             record, last_confirmed, damages = await self._examine(ledger_id)
-            if await self._may_wait(damages) and await self._restarting(record):
-                mark = await self._driver.underreplication.info(ledger_id)
-                if await self._restarting(record, marked_ms := mark.ctime if mark else -1):
-                    self._keep(lock, partial(self._await_restart, record, marked_ms))
-                    return False
+            if await self._defer_for_restart(lock, record, damages, arrival):
+                return False
             if damages and await self._repair.repair(mover, record, damages):
                 recheck_after = mover.unstable_seconds
                 record, last_confirmed, damages = await self._examine(ledger_id)
@@ -290,6 +287,21 @@ class ReplicationWorker:
                     await self._release(lock)
                 except MetadataError as error:  # the driver deletes it later, or it ends with the session
                     log.warning("cannot release the lock of ledger %d now: %s", lock.ledger_id, error)
+
+    async def _defer_for_restart(
+        self, lock: LedgerLock, record: LedgerMetadata, damages: Sequence[Damage], arrival: asyncio.Event
+    ) -> bool:
+        """Defer a repair and return True if its bookies are restarting, or may have returned during the check."""
+        if await self._may_wait(damages) and await self._restarting(record):
+            mark = await self._driver.underreplication.info(lock.ledger_id)
+            if await self._restarting(record, marked_ms := mark.ctime if mark else -1):
+                self._keep(lock, partial(self._await_restart, record, marked_ms))
+                return True
+        silent = {bookie for damage in damages for bookie in damage.silent}
+        if silent and silent & await self._repair.bookie_cache.available() and arrival.is_set():
+            self._keep(lock, partial(asyncio.sleep, POLL_SECONDS))
+            return True
+        return False
 
     async def _may_wait(self, damages: Sequence[Damage]) -> bool:
         """Whether the damage is confined to one bookie, or to unavailable ones."""
