@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import count
 from typing import NamedTuple
 
@@ -32,6 +32,8 @@ from .segments import SegmentStore
 log = logging.getLogger(__name__)
 
 GRACE_SECONDS = 2.0
+
+VISIBILITY_CHECK = Backoff(first=0.02, longest=0.5)
 
 RECHECK = Backoff(first=1.0, longest=10.0)
 """Between checks of an open segment without an owner, whose writer may be alive now and die later."""
@@ -85,6 +87,23 @@ class Abandoned:
         `GRACE_SECONDS`. Returns None if there is no such record."""
         found = await self.hidden()
         return found if found is not None and await self._stays(found) else None
+
+    async def wait_until_visible(self) -> None:
+        """Wait until readers see every record that was acknowledged before this call. Needs a timeout, because a
+        writer may keep its records hidden."""
+        for segment in await self._store.listed(NEWEST):
+            if segment.completed or (found := await self._hidden_in(segment, blocked=False)) is None:
+                continue
+            ahead = 1  # acknowledgements are in order, so all of them precede any missing entry
+            with suppress(NoSuchEntryError, NoSuchLedgerError, BookieRequestError):
+                async with await self._store.open(segment) as ledger:
+                    while not ledger.closed:
+                        await ledger.read_unconfirmed(found.entry + ahead, found.entry + ahead)
+                        ahead *= 2
+            for attempt in count():
+                await asyncio.sleep(VISIBILITY_CHECK.pause(attempt))
+                if (now := await self._hidden_in(segment, blocked=False)) is None or now.entry >= found.entry + ahead:
+                    break
 
     async def _stays(self, found: Hidden) -> bool:
         await asyncio.sleep(GRACE_SECONDS)

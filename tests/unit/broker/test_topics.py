@@ -216,6 +216,17 @@ async def test_an_interrupted_operation_spares_a_stream_that_got_records_meanwhi
 
 
 @simulated()
+async def test_a_growth_records_the_end_of_all_acknowledged_records(k):
+    await k.create()
+    for total in 2, 3:
+        await k.send(b"a")
+        topic = await k.topics.add_partitions("t", total)
+    assert await k.topics.growths.of(topic) == [[1], [2, 0]]
+    stored = (await k.ns.context.tree.get(k.topics.growths.path)).data.decode()
+    assert stored == '{"v":1,"growths":[["ID",[1]],["ID",[2,0]]]}'.replace("ID", topic.id)
+
+
+@simulated()
 async def test_a_delayed_deletion_spares_a_new_stream_of_the_same_name(k):
     await write_natively(k, "t")
     tool = Topics(k.ns)

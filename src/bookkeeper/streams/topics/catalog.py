@@ -50,6 +50,7 @@ from .errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
+from .growth import Growths
 from .members import exclude_old_brokers, lowest_level
 from .tables import Rows, Table
 from .topic import DIRECTORY as DIRECTORY
@@ -101,6 +102,7 @@ class Topics:
         self.path = f"{namespace.path}/{DIRECTORY}/topics"
         self.factors = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
         """The declared replication factors by topic id."""
+        self.growths = Growths(namespace)
         self._namespace = namespace
         self._context = namespace.context
         self._tree = namespace.context.tree
@@ -323,6 +325,8 @@ class Topics:
                 raise InvalidPartitionsError(f"topic {name} is a single stream, and {error}") from None
             if not dry_run:
                 log.warning(ONLY_PARTITION_0, name)
+        if not dry_run:
+            await self.growths.record(planned)
         return await self._run(name, change, dry_run)
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
