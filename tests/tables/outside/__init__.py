@@ -1,0 +1,1 @@
+"""The programs that judge the table job: PostgreSQL, Debezium, Spark's table libraries and Iceberg's REST server."""
