@@ -21,6 +21,7 @@ QUICK = (
     "tests/simulation/test_sinks.py::test_each_batch_is_published_once_when_the_cluster_fails_too",
     "tests/simulation/test_streams.py",
     "tests/spark/test_typed.py::test_random_rows_are_exact_in_spark_python_and_java",
+    "tests/tables/test_captured.py",
     "tests/test_architecture.py",
     "tests/test_links.py",
     "tests/test_references.py",

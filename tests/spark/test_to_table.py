@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
+from pyarrow import fs
 from typer.testing import CliRunner
 
 import bookkeeper.spark
@@ -21,6 +22,9 @@ from bookkeeper.spark.errors import JobError, OptionError
 from tests.support.s3 import BUCKET
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import Pipeline, rows
+from tests.tables.outside.postgres import assert_same_rows
+from tests.tables.outside.shop import captured, replay
+from tests.tables.outside.spark_sql import spark_sql
 
 from .support import spark_command
 from .test_s3 import s3 as s3
@@ -84,7 +88,7 @@ def test_the_command_logs_in_to_the_registry_and_prints_json(cluster, pipeline):
 
 
 @pytest.mark.long
-def test_a_delta_table_on_s3_with_the_sessions_settings(pipeline, s3):
+def test_a_delta_table_on_s3_with_the_sessions_settings(pipeline, s3, tmp_path):
     pipeline.table = f"s3a://{BUCKET}/table"
     for records in [("a", {"n": 1}), ("b", {"n": 2})], [("a", None), ("b", {"n": 2.5}), ("c", b"?")]:
         pipeline.send(*records)
@@ -92,3 +96,27 @@ def test_a_delta_table_on_s3_with_the_sessions_settings(pipeline, s3):
     assert (report.records, report.files) == (3, 1)
     assert pq.read_table(f"{BUCKET}/table/data", filesystem=s3)["n"].to_pylist() == [2.5]
     assert pq.read_table(f"{BUCKET}/letters/data", filesystem=s3)["value"].to_pylist() == [b"?"]
+    pipeline.send(*((f"k{n}", {"n": n}) for n in range(10)), ("k0", None))
+    pipeline.run(mode="latest", history=0, updates="merge-on-read", maxRecordsPerTrigger=10)
+    for file in s3.get_file_info(fs.FileSelector(f"{BUCKET}/table", recursive=True)):
+        if file.is_file:
+            (tmp_path / file.path).parent.mkdir(parents=True, exist_ok=True)
+            fs.copy_files(file.path, str(tmp_path / file.path), source_filesystem=s3)
+    assert rows(tmp_path / BUCKET / "table", "n") == [(n,) for n in (2.5, *range(1, 10))]
+    assert len(list(tmp_path.rglob("deletion_vector_*"))) == 1
+
+
+@pytest.mark.long
+def test_the_manuals_database_becomes_tables_that_spark_sql_reads(cluster, pipeline, tmp_path):
+    page = PAGE.replace("/tmp/", f"{tmp_path}/").replace("\\\n", "")
+    job = shlex.split(re.search(r"bookkeeper (spark to-table .*--pattern.*)", page)[1])
+    orders = Pipeline(pipeline.namespace, pipeline.uri, "shop.public.orders", tmp_path / "lake" / "shop" / "orders")
+    for each in captured("json")["rounds"]:
+        replay(orders, each)
+        result = CliRunner().invoke(app, job, env={"BOOKKEEPER_URI": cluster.uri, "BOOKKEEPER_NAMESPACE": pipeline.uri})
+        assert f"{orders.table} has" in result.stdout, result.output
+    with spark_sql(tmp_path) as sql:
+        for setting in re.findall(r"--conf (spark.sql.catalog\S+)", page):
+            sql(f"set {setting}")
+        assert_same_rows(sql(re.search(r"-e '(select .*)'", page)[1]), each["rows"])
+        assert len(sql("select * from lake.shop.orders.partitions")) > 1

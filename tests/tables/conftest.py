@@ -9,6 +9,8 @@ from bookkeeper.spark.session import close_idle
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.tables import FORMATS, Pipeline
 
+from .outside.spark_sql import spark_sql
+
 _NUMBERS = itertools.count()
 
 
@@ -28,6 +30,12 @@ def uri(cluster):
 def namespace(uri):
     with bookkeeper.sync.open_namespace(uri, create=True) as opened:
         yield opened
+
+
+@pytest.fixture(scope="module")
+def sql(tmp_path_factory):
+    with spark_sql(tmp_path_factory.mktemp("spark")) as running:
+        yield running
 
 
 @pytest.fixture

@@ -7,17 +7,22 @@ import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy
 from bookkeeper.spark.errors import JobError, StreamLossError
-from bookkeeper.spark.jobs.tables import batches, layout, table
+from bookkeeper.spark.jobs.tables import latest, layout, table
 from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat, _Folder
+from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
+from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
+from bookkeeper.spark.jobs.tables.iceberg_snapshots import RowDelta
+from bookkeeper.spark.jobs.tables.ordering import Place
 from bookkeeper.spark.jobs.tables.source import Source
+from bookkeeper.spark.jobs.tables.storage import Storage
 from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
+from bookkeeper.spark.jobs.tables.updates import Updating
 from tests.support.tables import rows
 
 STEPS = [
     (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaFormat, "_add_columns"),
-    (IcebergFormat, "commit"), (IcebergFormat, "_snapshot"), (_Folder, "_write"), (Source, "release"),
-    (table.Table, "_delete"),
+    (IcebergFormat, "commit"), (RowDelta, "commit"), (FolderCatalog, "_write"), (Source, "release"),
+    (Storage, "delete"), (Updating, "resolve"),
 ]  # fmt: skip
 
 
@@ -76,19 +81,20 @@ def test_a_crash_after_any_step_loses_and_doubles_nothing(pipeline, mode, fuse, 
     assert not list((pipeline.table / "_bookkeeper" / "staging").iterdir())
 
 
-def test_a_second_job_on_the_same_table_doubles_nothing(pipeline, monkeypatch, caplog):
+@pytest.mark.parametrize("value", [{"n": 1}, {"n": 1.0}, {"n": 1, "new": 1}], ids=["plain", "wider", "added"])
+def test_a_second_job_on_the_same_table_doubles_nothing(pipeline, monkeypatch, caplog, value):
     pipeline.send_values({"n": 0})
     pipeline.run()
-    pipeline.send_values({"n": 1})
-    commit = table.Table.commit
+    pipeline.send_values(value)
+    commit = (kind := DeltaFormat if pipeline.format == "delta" else IcebergFormat).commit
 
     def overtaken(*arguments, **options):
         monkeypatch.undo()
-        monkeypatch.setattr(table.Table, "_delete", lambda *_: None)  # so that only the commit can notice
+        monkeypatch.setattr(Storage, "delete", lambda *_: None)  # so that only the commit can notice
         pipeline.run()
         commit(*arguments, **options)
 
-    monkeypatch.setattr(table.Table, "commit", overtaken)
+    monkeypatch.setattr(kind, "commit", overtaken)
     assert pipeline.run(retry_timeout=600).records == 0
     assert pipeline.rows("n") == [(0,), (1,)]
     assert "retrying" in caplog.text
@@ -108,6 +114,7 @@ def test_repeated_failures_leave_the_files_of_only_one_attempt(pipeline, monkeyp
             pipeline.run(dead_letters=pipeline.letters)
     assert sorted(path.suffix for path in pipeline.table.rglob("bk-*") if path.suffix != ".avro") == [
         ".arrow",
+        ".attempt",
         ".letters",
         ".parquet",
     ]
@@ -116,23 +123,25 @@ def test_repeated_failures_leave_the_files_of_only_one_attempt(pipeline, monkeyp
     assert (pipeline.rows("n"), len(pipeline.causes())) == ([(1,)], 1)
 
 
-def test_a_key_that_was_deleted_in_a_new_partition_does_not_come_back(pipeline, namespace):
+@pytest.mark.parametrize(("partition", "skew"), [(2, 1000), (0, -600_000)])
+def test_a_key_that_was_deleted_after_a_growth_does_not_come_back(pipeline, namespace, partition, skew):
     now = int(time.time() * 1000)
     pipeline.run(mode="latest")
     pipeline.send(*[("other", {"n": 0})] * 3, ("deleted", {"n": 1}), ("updated", {"n": 2}), partition=1, txid=now)
     namespace.topics.alter(pipeline.topic, partitions=3)
-    pipeline.send(("deleted", None), ("updated", {"n": 3}), partition=2, txid=now + 1000)
+    pipeline.send(("deleted", None), ("updated", {"n": 3}), partition=partition, txid=now + skew)
     seen = []
     pipeline.run(mode="latest", maxRecordsPerTrigger=2, on_progress=lambda _: seen.extend(pipeline.rows("_key")))
     assert (b"deleted",) not in seen
-    assert pipeline.rows("_key, n") == [(b"other", 0), (b"updated", 3)]
+    assert sorted(pipeline.rows("_key, n")) == [(b"other", 0), (b"updated", 3)]
 
 
-def test_an_old_tombstone_is_forgotten_only_at_the_end_of_the_topic(delta):
-    old = int((time.time() - batches.TOMBSTONE_SECONDS) * 1000) - 60_000
+def test_an_old_tombstone_is_forgotten_only_at_the_end_of_the_topic(delta, monkeypatch):
+    monkeypatch.setattr(latest, "NOTE_SECONDS", -3600)
+    old = int(time.time() * 1000)
     delta.send(*[("other", {"n": 0})] * 3, ("deleted", {"n": 1}), txid=old)
     delta.send(("deleted", None), partition=1, txid=old + 1000)
-    delta.run(mode="latest", maxRecordsPerTrigger=2)
+    delta.run(mode="latest", maxRecordsPerTrigger=2, history=0)
     assert delta.rows("_key") == [(b"other",)]
     assert not list((delta.table / "_bookkeeper" / "tombstones").iterdir())
 
@@ -178,10 +187,17 @@ def test_records_that_were_deleted_unread_stop_the_job(delta, namespace, partiti
 
 
 def test_the_state_keeps_its_stored_form():
-    state = table.State({"mode": "latest"}, "s", {"v": 1}, ["id"], [layout.TableFile("t", 1)], ["r"], [], ["d"])
-    stored = (
+    file = layout.TableFile("t", 1)
+    released = (
         b'{"v": 1, "job": {"mode": "latest"}, "subscriber": "s", "offset": {"v": 1}, "large": ["id"], '
         b'"tombstones": [["t", 1]], "removed": ["r"], "dead_letters": [], "delivered": ["d"]}'
     )
-    assert table.STATE.encode(state) == stored
-    assert table.STATE.decode(stored, "") == state
+    fields = {"mode": "latest"}, "s", {"v": 1}, ["id"], [file], [], ["d"]
+    assert table.STATE.decode(released, "") == table.State(*fields, 1)
+    state = table.State(*fields, 2, True, {"history": 1}, ["i"], ["u"], [], Place(1, 2, 3, 4, 5, 6, False), [file], 7)
+    stored = (
+        b'{"v":2,"job":{"mode":"latest"},"subscriber":"s","offset":{"v":1},"large":["id"],"tombstones":[["t",1]],'
+        b'"dead_letters":[],"delivered":["d"],"legacy":true,"options":{"history":1},"inferred":["i"],"untyped":["u"],'
+        b'"key_columns":[],"truncation":[1,2,3,4,5,6,false],"pending":[["t",1]],"spare_files":7,"replaying":false}'
+    )
+    assert (table.STATE.encode(state), table.STATE.decode(stored, "")) == (stored, state)

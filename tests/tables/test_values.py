@@ -1,6 +1,7 @@
 """Decoding of JSON, of Confluent's framing and of Debezium's events, and the records that are set aside."""
 
 import json
+import re
 import uuid
 from contextlib import ExitStack
 from datetime import UTC, date, datetime
@@ -18,7 +19,9 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, te
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.jobs.tables.columns import Columns, column_type
+from bookkeeper.spark.jobs.tables.conversions import Targets
 from bookkeeper.spark.jobs.tables.decoding import Decoding, RecordDecoder
+from bookkeeper.spark.jobs.tables.json_values import JsonReader
 from tests.support.apicurio import apicurio
 from tests.support.certificates import Pki
 from tests.support.schema_registry import SchemaRegistry
@@ -28,7 +31,7 @@ CONTEXT = SerializationContext("orders", MessageField.VALUE)
 SOLD = datetime(2024, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
-def decode(*values, known=(), **options):
+def decode(*values, known=(), units=(), **options):
     """Return the value columns of the decoded rows, and the cause of each dead letter by offset."""
     count = len(values)
     records = {
@@ -39,11 +42,18 @@ def decode(*values, known=(), **options):
         "key": [b"k"] * count,
         "payload": pa.array(values, pa.binary()),
     }
-    decoder = RecordDecoder(Decoding(Columns(column_type(pa.struct(known))), dead_letters=True, **options))
+    row = column_type(pa.struct(known))
+    decoder = RecordDecoder(Decoding(Columns(row), Targets(row, epoch_units=dict(units)), dead_letters=True, **options))
     decoder.add(pa.record_batch(records))
     found = sorted((row for batch in decoder.rows for row in batch.to_pylist()), key=lambda row: row["_offset"])
     letters = {row["_offset"]: row["cause"] for batch in decoder.dead_letters for row in batch.to_pylist()}
-    return [{name: row[name] for name in row if row[name] is not None and name[0] != "_"} for row in found], letters
+    return [without_nulls(row["value"]) for row in found], letters
+
+
+def without_nulls(value):
+    if isinstance(value, dict):
+        return {name: without_nulls(each) for name, each in value.items() if each is not None}
+    return list(map(without_nulls, value)) if isinstance(value, list) else value
 
 
 @pytest.mark.parametrize(
@@ -58,8 +68,9 @@ def decode(*values, known=(), **options):
     ],
     ids=lambda value: repr(value[:30]),
 )  # fmt: skip
-def test_a_bad_value_does_not_affect_its_neighbours(bad):
-    found, letters = decode(b'{"n": 1}', bad, b'{\n "n": 2\n}\n')
+@pytest.mark.parametrize("known", [[], [("n", pa.int64())]], ids=["new", "known"])
+def test_a_bad_value_does_not_affect_its_neighbours(bad, known):
+    found, letters = decode(b'{"n": 1}', bad, b'{\n "n": 2\n}\n', known=known)
     assert (found, list(letters)) == ([{"n": 1}, {"n": 2}], [1])
 
 
@@ -108,6 +119,87 @@ def test_a_large_batch_is_decoded_like_single_values(debezium):
     assert (found, list(letters)) == (values[:5000] + values[5001:5999], [5000, 5999])
 
 
+def test_a_declared_string_takes_any_value_as_it_was_written():
+    texts = ["12345678901", "0.50", "1e400", "true", '{"a":[1,null],"b":null}']
+    known = {"s": pa.string(), "m": pa.map_(pa.string(), pa.string())}
+    found, _ = decode(*(f'{{"s": {each}, "m": {{"k": {each}}}}}'.encode() for each in texts), known=known.items())
+    assert found == [{"s": each, "m": [("k", each)]} for each in texts]
+
+
+def test_a_declared_time_takes_nanoseconds_and_numbers_of_a_stated_unit():
+    known = dict.fromkeys("abc", pa.timestamp("us", "UTC")).items()
+    good = b'{"a": 1704164645.000001, "b": 1704164645000001999, "c": "2024-01-02T03:04:05.000001999Z"}'
+    found, letters = decode(good, b'{"c": 1}', b'{"a": 1704164645000}', known=known, units={"a": "s", "b": "ns"})
+    assert found == [dict.fromkeys("abc", SOLD.replace(microsecond=1))]
+    assert ("--epoch-unit c=" in letters[1], "--epoch-unit a=" in letters[2]) == (True, True)
+
+
+def test_only_a_declared_double_rounds():
+    values = b'{"x": 0.30000000000000004}', b'{"x": 0.10000000000000000001}', b'{"x": 1e-400}', b'{"x": 1e400}'
+    assert list(decode(*values)[1]) == [1, 2, 3]
+    assert list(decode(*values, known=[("x", pa.float64())])[1]) == [3]
+
+
+LITERALS = [
+    "null", "true", "0", "-0", "-0.0", "7", "01", "1.", "1.50", "-12.345", "1e2", "1E-7", "2147483648", "NaN",
+    "9007199254740992", "0.30000000000000004", "123456.123456789012345", '""', '"7"', '"1.5"', r'"\u00e9\n"', '"é"',
+    r'"\ud800"', '"2024-02-29"', '"2023-02-29"', '"2024-01-02T03:04:05"', '"2024-01-02 03:04:05.123456789-01:30"',
+    '"1969-12-31T23:59:59.9999999Z"', "[]", "[null,1]", "[1,]", "[1 2]", "{}", '{"a":null}', '{"a":[{"b":1}]}',
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pa.null(), pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.decimal128(4, 2), pa.string(),
+        pa.date32(), pa.timestamp("us"), pa.timestamp("us", "UTC"), pa.list_(pa.int64()), pa.struct([]),
+    ],
+    ids=str,
+)  # fmt: skip
+def test_arrow_reads_a_value_only_as_the_single_conversion_does(kind, monkeypatch):
+    values, known = [f'{{"é.x": {each}}}'.encode() for each in LITERALS], [("é.x", kind)]
+    batches = [[each, *neighbours] for each in values for neighbours in ([], [b"?"])]
+    fast = [decode(*each, known=known) for each in batches]
+    monkeypatch.setattr(JsonReader, "read_plain", lambda *_: None)
+    assert list(map(repr, fast)) == [repr(decode(*each, known=known)) for each in batches]
+
+
+def test_bad_records_do_not_take_their_neighbours_off_the_fast_path(monkeypatch):
+    singly, convert = [], JsonReader.convert
+    monkeypatch.setattr(JsonReader, "convert", lambda *arguments: singly.append(1) or convert(*arguments))
+    bad = [b'{"n": "n/a"}', b'{"n": 1', b'{"n": 1,}', b'{"n": 1 "s": ""}', b'{"s": "\xff"}']
+    values = [bad[n // 100 % 5] if n % 100 == 50 else b'{"n": %d, "s": "a"}' % n for n in range(5000)]
+    assert len(decode(*values)[1]) == 50
+    assert len(singly) < 100
+
+
+def test_the_option_that_a_type_conflict_names_resolves_it(pipeline):
+    pipeline.send_values({"repo": [{"made at": 1}], "size": {"kb": 2}, "name": "a"})
+    pipeline.run()
+    for value in {"repo": [{"made at": "today"}]}, {"size": 3}, {"name": 4}:
+        pipeline.send_values(value)
+        with pytest.raises(JobError, match="would hold both") as raised:
+            pipeline.run()
+        pipeline.run(schema=re.search("--schema '(.*)'", str(raised.value))[1])
+    pipeline.send_values({"size": [5], "name": False})
+    pipeline.run()
+    assert pipeline.rows('repo[1]."made at", size, name') == [
+        ("1", '{"kb":2}', "a"), ("today", None, None), (None, "3", None), (None, None, "4"), (None, "[5]", "false"),
+    ]  # fmt: skip
+
+
+def test_empty_values_stay_distinct_from_null(pipeline):
+    pipeline.send_values({"tags": [], "seen": {}}, {"tags": [None]}, {"tags": [{"n": 1}], "seen": {"n": 1}}, {})
+    pipeline.run(maxRecordsPerTrigger=1)
+    assert pipeline.rows("tags, seen is null") == [([], False), ([None], True), ([{"n": 1}], False), (None, True)]
+
+
+def test_a_dotted_name_does_not_block_an_iceberg_table(pipeline):
+    pipeline.send(("a", {"log.level": "info"}), ("b", {"log": {"level": "warn"}}), ("c", {"n": 1}), ("c", None))
+    report = pipeline.run(mode="latest", dead_letters=pipeline.letters, maxRecordsPerTrigger=3)
+    assert (report.dead_letters, pipeline.rows('"log.level"')[0]) == (pipeline.format == "iceberg", ("info",))
+
+
 def test_a_map_takes_any_number_of_keys():
     values = [json.dumps({"seen": {f"user {n}": n}}).encode() for n in range(2100)]
     found, _ = decode(*values, known=[("seen", pa.map_(pa.string(), pa.int64()))])
@@ -146,7 +238,7 @@ def test_debezium_events_update_and_delete(delta, wrapped):
         ("2", event("c", None, {"id": 2, "n": 2})),
         ("1", event("u", {"id": 1, "n": 1}, {"id": 1, "n": 3})),
         ("2", event("d", {"id": 2}, None)),
-        ("3", event("t", None, None)),
+        ("3", event("m", None, None)),
         ("3", event("u", None, None)),
         ("3", {"id": 3}),
     ]
@@ -211,6 +303,25 @@ def test_a_topic_mixes_avro_versions_with_json(pipeline, registry):
     assert found == ("Oslo", Decimal("1.50"), SOLD, [("a", [str(token)])], "NEW", '"x"', None)
     causes = dict(pipeline.causes())
     assert (list(causes), causes[5]) == ([5, 6, 7], "schema 99: the registry does not have it")
+
+
+def test_avro_keeps_union_branches_and_empty_records(delta, registry):
+    entry = [record("Credit", amount="int"), record("Debit", amount="int"), "bytes", "string"]
+    schema = record("Entry", entry=entry, placed=["null", record("Placed")]) | {"namespace": "bank"}
+    values = [(("bank.Credit", {"amount": 5}), {}), (("bank.Debit", {"amount": 5}), None), (b"x", None), ("x", None)]
+    delta.send_values(*(avro(registry.client, schema, {"entry": each, "placed": mark}) for each, mark in values))
+    delta.run(registry=registry.url)
+    texts = ['{"Credit": {"amount": 5}}', '{"Debit": {"amount": 5}}', '{"bytes": "x"}', '"x"']
+    assert delta.rows("entry, placed is not null") == [(text, "Credit" in text) for text in texts]
+
+
+def test_framed_keys_are_compared_decoded_and_others_as_bytes(delta, registry):
+    schemas = record("Key", id="int"), record("Other", id="int"), record("Key", shard=["null", "int"], id="long")
+    keys = [avro(registry.client, schema, {"id": 1, "shard": None}) for schema in schemas]
+    keys += [b'{"id":1}', b'{"id": 1}', (1).to_bytes(8), (2).to_bytes(8)]
+    delta.send(*((key, {"n": n}) for n, key in enumerate(keys)))
+    delta.run(mode="latest", registry=registry.url, maxRecordsPerTrigger=2)
+    assert delta.rows("_key") == [(key,) for key in keys[1:]]
 
 
 def test_debezium_events_in_avro(delta, registry):

@@ -337,6 +337,13 @@ def to_table(
     interval: float = 30.0,
     history: float = 900.0,
     retry_timeout: float | None = None,
+    updates: str | None = None,
+    partition_by: str | Sequence[str] | None = None,
+    portable_names: bool = False,
+    headers: bool = False,
+    epoch_unit: str | Mapping[str, str] | None = None,
+    pattern: bool = False,
+    metrics: str | int | None = None,
     stop: Event | None = None,
     on_progress: Callable[[TableReport], None] | None = None,
     **options: Any,
@@ -356,6 +363,14 @@ def to_table(
     - `follow`: keep running, with a batch every `interval` seconds. By default the job stops at the present end.
     - `history`: the seconds for which the table's earlier versions stay readable.
     - `retry_timeout`: the seconds for which an outage is retried. Default: five minutes; with `follow`, a day.
+    - `updates`: `copy-on-write` rewrites the files of changed rows; `merge-on-read` marks those rows as deleted.
+    - `partition_by`: columns, or the `year`, `month`, `day` or `hour` of a time, as in `"day(placed), country"`.
+    - `portable_names`: use only column names that Spark's table libraries accept, and rename the others.
+    - `headers`: store the records' headers in the column `_headers`. The table remembers these four arguments.
+    - `epoch_unit`: the unit of numbers in declared times, `s`, `ms`, `us` or `ns`, or a mapping from columns to units.
+    - `pattern`: `source` is a regular expression, and each matching topic gets a table. In `table` and `dead_letters`,
+      `{topic}` stands for the expression's first group, or else for the topic.
+    - `metrics`: serve Prometheus metrics at `[HOST:]PORT`, by default on the loopback interface.
     - `stop`: an event that ends the job after its current batch.
     - `on_progress`: called with the report so far, before and after each batch.
     - `options`: options of a streaming read. Here `startingOffsets` defaults to `earliest`, `maxBytesPerTrigger` to
@@ -363,31 +378,24 @@ def to_table(
 
     Small integers of typed rows become `int`, and intervals microseconds. An Avro value that is not a record is the
     column `value`. Protobuf's `Timestamp` and wrappers become scalars, and its enums their names. Delta's log keeps
-    commits for two days, or for a day beyond a longer `history` with which the table was created.
+    commits for two days, or for a day beyond a longer `history`.
 
     Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record or a failed task.
     """
     require_packages()
-    from .jobs.tables import job
     from .jobs.tables.plan import TablePlan
 
     plan = TablePlan(
-        uri,
-        source,
-        str(table),
-        format=format.lower(),
-        mode=mode.lower(),
-        schema=schema,
-        debezium=debezium,
+        uri, source, str(table), format=format.lower(), mode=mode.lower(), schema=schema, debezium=debezium,
         registry={"url": registry} if isinstance(registry, str) else registry and _as_text(dict(registry)),
-        dead_letters=None if dead_letters is None else str(dead_letters),
-        catalog=catalog,
-        follow=follow,
-        interval=interval,
-        history=history,
-        retry_timeout=retry_timeout,
-        options=_as_text(options),
-    )
+        dead_letters=None if dead_letters is None else str(dead_letters), catalog=catalog, follow=follow,
+        interval=interval, history=history, retry_timeout=retry_timeout, options=_as_text(options), updates=updates,
+        partition_by=partition_by if isinstance(partition_by, str | None) else ",".join(partition_by),
+        epoch_units={"": epoch_unit} if isinstance(epoch_unit, str) else dict(epoch_unit or {}), pattern=pattern,
+        portable_names=bool(portable_names), headers=bool(headers), metrics=None if metrics is None else str(metrics),
+    )  # fmt: skip
+    from .jobs.tables import job  # the plan has checked that its libraries are installed
+
     return job.to_table(spark, plan, on_progress, stop)
 
 

@@ -98,6 +98,7 @@ if TYPE_CHECKING:
     from .formats.stored import StoredRecords
 
     # Typed rows
+    from .rows.ddl import parse_columns
     from .rows.evolution import changes, check_storable, merge
     from .rows.types import DataType, array_of, leaves, map_of, struct_of
     from .rows.values import to_json
@@ -313,6 +314,7 @@ _EXPORTS = {
     ),
     "formats.segment": "MAX_RECORDS PRODUCER_STATE SegmentMetadata Survivors Truncation decode_segment",
     "formats.stored": "StoredRecords",
+    "rows.ddl": "parse_columns",
     "rows.evolution": "changes check_storable merge",
     "rows.types": "DataType array_of leaves map_of struct_of",
     "rows.values": "to_json",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -46,6 +46,42 @@ class TableOptions:
         float | None,
         duration_option("--retry-timeout", help="Seconds to retry an outage. Default: 300; with --follow, a day."),
     ] = None
+    updates: Annotated[
+        str | None,
+        typer.Option(
+            "--updates", help="copy-on-write or merge-on-read. Default: as in the last run, at first the former."
+        ),
+    ] = None
+    partition_by: Annotated[
+        list[str] | None,
+        typer.Option("--partition-by", help="Columns, or the year, month, day or hour of one: 'day(placed), country'."),
+    ] = None
+    portable_names: Annotated[
+        bool, typer.Option("--portable-names", help="Use only column names that Spark accepts, and rename the others.")
+    ] = False
+    headers: Annotated[bool, typer.Option("--headers", help="Store the records' headers in the column _headers.")] = (
+        False
+    )
+    epoch_units: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--epoch-unit",
+            metavar="UNIT",
+            help="Of numbers in declared times: s, ms, us, ns, or COLUMN=UNIT. Repeatable.",
+        ),
+    ] = None
+    pattern: Annotated[
+        bool, typer.Option("--pattern", help="SOURCE is a regular expression for topics, and TABLE contains {topic}.")
+    ] = False
+    metrics: Annotated[
+        str | None, typer.Option("--metrics", metavar="ADDRESS", help="Serve Prometheus metrics at PORT or HOST:PORT.")
+    ] = None
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the options as arguments of a `TablePlan`."""
+        units = dict(each.rpartition("=")[::2] for each in self.epoch_units or ())
+        partitions = ",".join(self.partition_by) if self.partition_by else None
+        return asdict(self) | {"epoch_units": units, "partition_by": partitions}
 
 
 @dataclass(frozen=True)
@@ -98,12 +134,13 @@ def to_table(
     """
     with cli_errors():
         require_packages()
-        from ...spark.jobs.tables import job
         from ...spark.jobs.tables.plan import TablePlan
 
         reading = with_settings(store, "--option", option)
         uri = namespace_uri(store, namespace, reading)
-        plan = TablePlan(uri, source, table, registry=schemas.settings(), options=reading, **asdict(target))
+        plan = TablePlan(uri, source, table, registry=schemas.settings(), options=reading, **target.arguments())
+        from ...spark.jobs.tables import job  # the plan has checked that its libraries are installed
+
         job.check_source(plan)
         with (
             spark_options.on_spark("to-table", "writing the table") as (spark, _),
@@ -115,21 +152,24 @@ def to_table(
     if spark_options.as_json:
         print_json(report.as_dict())
     else:
-        batches = counted(report.batches, "batch", "batches")
-        typer.echo(f"{_totals(report)}; {batches}, {report.seconds:.1f} s; {table} has {counted(report.files, 'file')}")
+        for topic, each in (report.tables if plan.pattern else {source: report}).items():
+            name = plan.for_topic(topic).table if plan.pattern else table
+            batches = counted(each.batches, "batch", "batches")
+            typer.echo(f"{_totals(each)}; {batches}, {report.seconds:.1f} s; {name} has {counted(each.files, 'file')}")
 
 
 def _progress_printer() -> Callable[[TableReport], None]:
     """Return a callback that prints the totals and the schema changes after each batch."""
-    batches = changes = 0
+    batches, printed = 0, set[str]()
 
     def show(report: TableReport) -> None:
-        nonlocal batches, changes
-        for change in report.schema_changes[changes:]:
-            print_notice(change)
+        nonlocal batches, printed
+        for change in report.schema_changes:
+            if change not in printed:
+                print_notice(change)
         if report.batches > batches:
             print_notice(_totals(report))
-        batches, changes = report.batches, len(report.schema_changes)
+        batches, printed = report.batches, set(report.schema_changes)
 
     return show
 

@@ -1,55 +1,57 @@
-"""Decodes Avro values of any schema into columns."""
+"""Decodes Avro values of any schema."""
 
 from __future__ import annotations
 
 import io
+import itertools
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import fastavro
-import pyarrow as pa
 
-from ....streams.internal import DataType, array_of, arrow_type, map_of, struct_of
+from ....streams.internal import DataType
+from .columns import STRING
+from .logical_types import Field, Shape, list_field, logical_field, map_field, struct_field
 
-Field = tuple[DataType, Callable[[Any], Any] | None]
-"""A column type, and the function that prepares a non-null decoded value for it, if one is needed."""
-
-_STRING = DataType("string")
 _PRIMITIVE = {
     "null": "void", "boolean": "boolean", "int": "int", "long": "bigint", "float": "float", "double": "double",
     "string": "string", "enum": "string", "bytes": "binary", "fixed": "binary",
 }  # fmt: skip
-_LOGICAL: dict[tuple[str, str], Field] = {
-    ("int", "date"): (DataType("date"), None),
-    ("long", "timestamp-millis"): (DataType("timestamp"), None),
-    ("long", "timestamp-micros"): (DataType("timestamp"), None),
-    ("long", "local-timestamp-millis"): (DataType("timestamp_ntz"), None),
-    ("long", "local-timestamp-micros"): (DataType("timestamp_ntz"), None),
-    ("int", "time-millis"): (_STRING, str),
-    ("long", "time-micros"): (_STRING, str),
-    ("string", "uuid"): (_STRING, str),
+_DISTINCT_IN_JSON = ("null", "boolean", "int", "long", "float", "double", "string")
+_LOGICAL = {
+    ("int", "date"): Field(DataType("date")),
+    ("long", "timestamp-millis"): Field(DataType("timestamp")),
+    ("long", "timestamp-micros"): Field(DataType("timestamp")),
+    ("long", "local-timestamp-millis"): Field(DataType("timestamp_ntz")),
+    ("long", "local-timestamp-micros"): Field(DataType("timestamp_ntz")),
+    ("int", "time-millis"): Field(STRING, str),
+    ("long", "time-micros"): Field(STRING, str),
+    ("string", "uuid"): Field(STRING, str),
 }
 
 
 class AvroDecoder:
-    """Decodes the values of one schema. Unions of several types and recursive records become JSON text."""
+    """Decodes the values of one schema. Unions of several types and recursive records become JSON text.
 
-    def __init__(self, schema: str, references: Sequence[str]) -> None:
-        """`references` are the schemas that define its named types, each after those that it uses."""
+    - `references`: the schemas that define its named types, each after those that it uses.
+    - `legacy`: as release 0.4.0 did, ignore Connect's logical types and omit the names of union branches.
+    """
+
+    def __init__(self, schema: str, references: Sequence[str], *, legacy: bool, keys: bool) -> None:
+        self._legacy, self._keys, self._numbers = legacy, keys, itertools.count()
         self._named: dict[str, Any] = {}
         for text in (*references, schema):
-            self._schema = fastavro.parse_schema(json.loads(text), self._named)
-        kind, self._prepare = self._field(self._schema, ())
-        self._is_record = kind.name == "struct"
-        self._type = arrow_type(kind)
+            given = json.loads(text)
+            tagged = self._tagged(given, ())
+            self._schema = fastavro.parse_schema(given if legacy else tagged, self._named)
+        self._row = self._field(self._schema, ())
+        top = self._schema if isinstance(self._schema, dict) else {}
+        self._shape = Shape(self._row.kind, top.get("name", ""), '"connect.name"' in schema)
+        self.differs_from_legacy = tagged != given or self._shape.from_connect
 
-    def __call__(self, values: pa.Array) -> pa.StructArray:
-        """Decode values without framing. Raises `ValueError`."""
-        rows = pa.array(list(map(self._read, values.to_pylist())), self._type)
-        return rows if self._is_record else pa.StructArray.from_arrays([rows], ["value"])
-
-    def _read(self, value: bytes) -> Any:
+    def __call__(self, value: bytes) -> tuple[Shape, Any]:
+        """Decode a value without framing. Raises `ValueError`."""
         stream = io.BytesIO(value)
         try:
             row = fastavro.schemaless_reader(stream, self._schema)
@@ -57,40 +59,61 @@ class AvroDecoder:
             raise ValueError(f"the value does not match its Avro schema: {error!r}") from None
         if stream.tell() != len(value):
             raise ValueError("the value is longer than its Avro schema allows")
-        return _prepared(self._prepare, row)
+        return self._shape, self._row.prepared(row)
+
+    def _tagged(self, schema: Any, siblings: Sequence[Any]) -> Any:
+        """Wrap each ambiguous union branch in a record whose one field has its name. The encoding stays the same."""
+        if isinstance(schema, list):
+            return [self._tagged(each, [other for other in schema if other not in ("null", each)]) for each in schema]
+        tag = _branch_name(schema) if siblings else "null"
+        if isinstance(schema, dict):
+            schema = schema | {
+                key: self._tagged(schema[key], ()) for key in ("type", "items", "values") if key in schema
+            }
+            if "fields" in schema:
+                schema["fields"] = [self._tagged_field(each) for each in schema["fields"]]
+        if tag in _DISTINCT_IN_JSON:
+            return schema
+        if (short := tag.rpartition(".")[2]) not in [_branch_name(each).rpartition(".")[2] for each in siblings]:
+            tag = short
+        return {"type": "record", "name": f"_Branch{next(self._numbers)}", "fields": [{"name": tag, "type": schema}]}
+
+    def _tagged_field(self, field: dict[str, Any]) -> dict[str, Any]:
+        kind = self._tagged(field["type"], ())
+        return field if kind == field["type"] else {"name": field["name"], "type": kind}  # its default no longer fits
 
     def _field(self, schema: Any, within: tuple[str, ...]) -> Field:
         if isinstance(schema, list):
             branches = [branch for branch in schema if branch != "null"] or ["null"]
-            return self._field(branches[0], within) if len(branches) == 1 else (_STRING, _as_json)
+            return self._field(branches[0], within) if len(branches) == 1 else Field(STRING, _as_json)
         if isinstance(schema, str):
             schema = self._named.get(schema, {"type": schema})
+        plain, name = self._plain_field(schema, within), None if self._legacy else schema.get("connect.name")
+        return logical_field(plain, name, schema.get("connect.parameters", {}), key=self._keys)
+
+    def _plain_field(self, schema: Any, within: tuple[str, ...]) -> Field:
         kind, logical = schema["type"], schema.get("logicalType", "")
         if kind in ("record", "error"):
-            return (_STRING, _as_json) if schema["name"] in within else self._record(schema, (*within, schema["name"]))
+            if schema["name"] in within:
+                return Field(STRING, _as_json)
+            within = (*within, schema["name"])
+            return struct_field({field["name"]: self._field(field["type"], within) for field in schema["fields"]})
         if kind == "array":
-            item, each = self._field(schema["items"], within)
-            return array_of(item), each and (lambda items: [_prepared(each, one) for one in items])
+            return list_field(self._field(schema["items"], within))
         if kind == "map":
-            item, each = self._field(schema["values"], within)
-            return map_of(_STRING, item), each and (lambda found: {key: _prepared(each, found[key]) for key in found})
+            return map_field(Field(STRING), self._field(schema["values"], within))
         if logical == "decimal" and kind in ("bytes", "fixed"):
             decimal = DataType("decimal", (), schema["precision"], schema.get("scale", 0))
-            return (decimal, None) if decimal.precision <= 38 else (_STRING, str)
-        return _LOGICAL.get((kind, logical)) or (DataType(_PRIMITIVE[kind]), None)
-
-    def _record(self, schema: Any, within: tuple[str, ...]) -> Field:
-        fields = {field["name"]: self._field(field["type"], within) for field in schema["fields"]}
-        special = {name: prepare for name, (_, prepare) in fields.items() if prepare}
-
-        def prepare(row: dict[str, Any]) -> dict[str, Any]:
-            return row | {name: _prepared(each, row[name]) for name, each in special.items()}
-
-        return struct_of((name, kind) for name, (kind, _) in fields.items()), prepare if special else None
+            return Field(decimal) if decimal.precision <= 38 else Field(STRING, str)
+        return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]))
 
 
-def _prepared(prepare: Callable[[Any], Any] | None, value: Any) -> Any:
-    return value if prepare is None or value is None else prepare(value)
+def _branch_name(schema: Any) -> str:
+    if isinstance(schema, str):
+        return schema
+    if "name" in schema:
+        return ".".join(filter(None, (schema.get("namespace"), schema["name"])))
+    return str(schema.get("logicalType") or schema["type"])
 
 
 def _as_json(value: Any) -> str:

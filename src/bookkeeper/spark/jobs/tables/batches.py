@@ -2,101 +2,144 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
+
+from pyroaring import BitMap64
 
 from .... import SchemaError
-from ....streams.internal import DataType, changes, struct_of
+from ....streams.internal import DataType, changes, leaves, struct_of
 from ...errors import OptionError
 from ...streaming.partitions import Partition
-from ...streaming.stream_options import StreamOptions
-from .columns import DELETED, RECORD_COLUMNS, Columns, is_widened, storable
-from .decoding import DEAD_LETTER, Decoding
-from .layout import Bucket, TableFile, bucket_count, bucket_of
-from .plan import LATEST, TablePlan
-from .source import Batch
-from .table import RunTasks, State, Table
-from .tasks import Piece, Rewrite, Staged, Staging
+from .columns import (
+    NESTED,
+    OFFSET,
+    PARTITION,
+    STRING,
+    TXID,
+    VOID,
+    Columns,
+    advice,
+    overlap,
+    retyped,
+    storable,
+    walk,
+)
+from .conversions import TIMES, Targets
+from .decoding import LEGACY_NOTICE, Decoding
+from .formats import DataFile
+from .latest import store_latest
+from .layout import TableFile, packed
+from .naming import ICEBERG_RESERVED
+from .plan import IDENTITY, LATEST, PartitionBy, TablePlan, parse_partitions
+from .rows import RowReader, read_staged
+from .source import Batch, read_options
+from .state import State
+from .storage import Storage
+from .table import Table, with_present_names
+from .tasks import Input, Staged, Staging
 
-TOMBSTONE_SECONDS = 86_400
-"""How long a deleted key is remembered at least. The clocks of the job and the writers may differ by less."""
-COMPRESSION = 4
-"""By how much Parquet is assumed to shrink records, in order to choose the number of buckets."""
+_PARTITION_TYPES = {IDENTITY: ("string", "int", "bigint", "boolean", "date"), "hour": TIMES[1:]}
 
 
-def record_columns(mode: str) -> DataType:
-    """Return the columns that a table has besides those of the values."""
-    return struct_of(each for each in RECORD_COLUMNS.items() if mode != LATEST or each[0] != DELETED)
-
-
-@dataclass(frozen=True)
-class Stored:
+class Stored(NamedTuple):
     """The result of a committed batch."""
 
     records: int
     dead_letters: int
+    unavailable_values: int
     schema_changes: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class BatchWriter:
-    """Writes batches to a loaded table."""
+    """Writes batches to a loaded table. If the options are `shared` by several, they may name columns that it lacks."""
 
     plan: TablePlan
-    reads: StreamOptions
-    declared: Columns
+    declared: DataType
     table: Table
     dead_letters: Table | None
-    run: RunTasks
+    shared: bool
 
-    def columns(self) -> Columns:
-        """Return the table's value columns, merged with the declared ones. Raises `OptionError`."""
-        row = struct_of(each for each in self.table.format.row.fields if each[0] not in RECORD_COLUMNS)
+    def decoding(self) -> Decoding:
+        """Return how records become rows of the table with its declared columns. Raises `OptionError`."""
+        plan, table = self.plan, self.table
+        state, declared = (
+            with_present_names(table.state, table.naming, table.values),
+            table.naming.of_type(self.declared),
+        )
+        texts = {path: kind for path, kind in leaves(declared) if kind == STRING}
+        stored = retyped(table.values, dict.fromkeys(state.untyped, VOID) | texts)
         try:
-            return Columns(row, frozenset(self.table.state.large)).merged(self.declared)
+            every = Columns(stored, frozenset(state.large)).merged(Columns(declared))
         except SchemaError as error:
-            raise OptionError(f"the declared schema does not fit the table: {error}") from None
+            raise OptionError(f"the declared schema does not fit the table: {error}, or use a new table") from None
+        inferred = frozenset(state.inferred).difference(dict(leaves(declared)))
+        units = {table.naming.of_path(name): unit for name, unit in plan.epoch_units.items()}
+        times = {path for path, kind in leaves(every.row) if kind.name in TIMES}
+        if not self.shared and (others := units.keys() - times - {""}):
+            raise OptionError(
+                f"{min(others)} has an epoch unit, but is no time; {advice((*min(others).split('.'),), 'timestamp')}"
+            )
+        if state.legacy and plan.debezium:
+            table.notify(LEGACY_NOTICE)
+        return Decoding(
+            replace(every, row=overlap(every.row, stored)) if self.shared else every,
+            Targets(every.row, inferred, units),
+            table.naming,
+            debezium=plan.debezium,
+            latest=plan.mode == LATEST,
+            dead_letters=self.dead_letters is not None,
+            legacy=state.legacy,
+            unique_paths=plan.format == "iceberg",
+            never_empty=table.format.never_empty(self._requested_partitions()),
+        )
 
     def store(self, batch: Batch, subscriber: str) -> Stored:
         """Commit a batch together with its end offset."""
-        table, latest = self.table, self.plan.mode == LATEST
-        version, old = table.next_version(), table.format.row
-        files = [*table.format.files, *table.state.tombstones] if latest else []
-        incoming = len(batch.partitions) * self.reads.reads.target_partition_bytes // COMPRESSION
-        buckets = bucket_count(files, incoming) if latest else 1
-        moved = [file for file in files if (bucket := bucket_of(file.path)) is None or bucket.total != buckets]
-        plan, topic = self.plan, self.reads.topics is not None
-        decoding = Decoding(
-            self.columns(), batch.schemas, plan.registry, plan.debezium, latest, bool(plan.dead_letters), topic
+        plan, table, old = self.plan, self.table, self.table.format.row
+        reads = read_options(
+            plan, headers=table.state.options.get("headers") or (plan.debezium and plan.mode == LATEST)
         )
-        staging = Staging(table.format.location, version, self.reads, decoding, buckets)
-        columns, staged = self._stage(staging, [*batch.partitions, *moved])
-        values = dict((storable(columns.row) or struct_of([])).fields)
-        row = struct_of((dict(old.fields) | values | dict(record_columns(plan.mode).fields)).items())
-        letters = [each.dead_letter_file for each in staged if each.dead_letter_file]
-        state = State(table.state.job, subscriber, batch.end.to_json(), sorted(columns.large), dead_letters=letters)
-        if latest:
-            units = self._buckets(staged, [file for file in files if file not in moved], buckets, is_widened(old, row))
-            # Only after reading to the end is it certain that no older record of a deleted key is still to come.
-            horizon = -1 if batch.complete_as_of is None else int((batch.complete_as_of - TOMBSTONE_SECONDS) * 1000)
-            written = table.write(self.run, version, row, units, horizon)
-            table.commit(version, row, state, written, [*moved, *(file for unit in units for file in unit.replaced)])
+        decoding = replace(self.decoding(), schemas=batch.schemas, topic=reads.topics is not None)
+        version = table.next_version()
+        columns, staged = self._stage(
+            Staging(table.format.storage, version, reads, decoding, plan.registry), batch.partitions
+        )
+        for notice in {notice for each in staged for notice in each.notices}:
+            table.notify(notice)
+        row, state = self._evolved(columns, decoding.targets)
+        letters = [file for each in staged for file in each.dead_letter_files]
+        replaying = state.replaying and (batch.complete_as_of is None or bool(letters))
+        state = replace(
+            state, subscriber=subscriber, offset=batch.end.to_json(), dead_letters=letters, replaying=replaying
+        )
+        if (
+            partitions := self._new_partitions(
+                row, has_rows=bool(columns.row.fields) and any(each.files for each in staged)
+            )
+        ) is not None:
+            state = replace(state, options={**state.options, "partition_by": plan.partition_by})
+        files, missing = table.format.prepare(row, partitions, {}), 0
+        if plan.mode == LATEST:
+            missing = store_latest(plan, table, batch, version, files, state, staged)
         else:
-            table.append(self.run, version, row, state, staging.location, [each.file for each in staged if each.file])
+            table.commit(version, files, state, packed(Input(file) for each in staged for file in each.files))
         records, dead = sum(each.records for each in staged), sum(each.dead_letters for each in staged)
-        return Stored(records, dead, tuple(changes(old, row)))
+        return Stored(records, dead, missing, tuple(changes(old, row)))
 
-    def _stage(self, staging: Staging, units: Sequence[Partition | TableFile]) -> tuple[Columns, list[Staged]]:
+    def _stage(self, staging: Staging, units: Sequence[Partition]) -> tuple[Columns, list[Staged]]:
         """Run the staging tasks, and merge their columns. A task whose new columns conflict with those of another runs
         again with the merged ones, and then rejects the records at fault."""
         columns, accepted = staging.decoding.columns, list[Staged]()
         while units:
             again = []
             staging = replace(staging, decoding=replace(staging.decoding, columns=columns))
-            for unit, result in zip(units, self.run(units, staging), strict=True):
+            for unit, result in zip(units, self.table.run(units, staging), strict=True):
                 try:
-                    columns = columns.merged(result.columns)
+                    columns = columns.merged(result.columns, unique_paths=staging.decoding.unique_paths)
                     accepted.append(result)
                 except SchemaError:
                     again.append(unit)
@@ -104,35 +147,90 @@ class BatchWriter:
             units = again
         return columns, accepted
 
-    def _buckets(self, staged: Sequence[Staged], files: Sequence[TableFile], total: int, every: bool) -> list[Rewrite]:
-        """Plan to rewrite each bucket that has staged rows, or `every` bucket."""
-        pieces: dict[Bucket | None, list[Piece]] = defaultdict(list)
-        stored: dict[Bucket | None, list[TableFile]] = defaultdict(list)
-        for each in staged:
-            for number, batches in each.buckets.items():
-                assert each.file is not None
-                pieces[Bucket(number, total)].append(Piece(self.table.format.location, each.file.path, batches))
-        for file in files:
-            stored[bucket_of(file.path)].append(file)
-        return [Rewrite(stored[bucket], pieces[bucket], bucket) for bucket in {**pieces, **(stored if every else {})}]
+    def _evolved(self, columns: Columns, targets: Targets) -> tuple[DataType, State]:
+        """Return the table's columns after a batch, and the state that describes them."""
+        state, columns = self.table.state, columns.merged(Columns(overlap(targets.row, columns.row)))
+        kinds = ((name, storable(kind, keep_empty=not state.legacy)) for name, kind in columns.row.fields)
+        values = struct_of((name, kind) for name, kind in kinds if kind is not None)
+        if state.legacy and values.fields and values != storable(columns.row, keep_empty=True):
+            self.table.notify(LEGACY_NOTICE)
+        found = dict(walk(columns.row))
+        untyped = [".".join(path) for path, _ in walk(values) if found.get(path) == VOID]
+        inferred = [
+            ".".join(path) for path, kind in walk(values) if kind.name not in NESTED and not targets.is_declared(path)
+        ]
+        return self.table.with_values(values), replace(
+            state, large=sorted(columns.large), inferred=inferred, untyped=untyped
+        )
+
+    def _requested_partitions(self) -> list[PartitionBy] | None:
+        """Return the partitions of the option, unless they were applied before and now belong to the owner."""
+        table, text = self.table, self.plan.partition_by
+        if text is None or text == table.state.options.get("partition_by"):
+            return None
+        own = table.names | {name: name for name in table.names.values()}
+        return [
+            PartitionBy(how, own.get(name) or table.naming.column((), name) or name)
+            for how, name in parse_partitions(text)
+        ]
+
+    def _new_partitions(self, row: DataType, *, has_rows: bool) -> list[PartitionBy] | None:
+        wanted, kinds = self._requested_partitions(), dict(row.fields)
+        for transform, name in wanted or ():
+            allowed = _PARTITION_TYPES.get(transform, TIMES)
+            if name not in kinds:
+                if has_rows and not self.shared:
+                    raise OptionError(
+                        f"there is no column {name} to partition by; check its name, or {advice((name,), 'TYPE')}"
+                    )
+                if has_rows:
+                    self.table.notify(f"it is not partitioned, because it has no column {name}")
+                return None
+            if kinds[name].name not in allowed:
+                remedy = (
+                    f"use day({name})"
+                    if kinds[name].name in TIMES
+                    else f"declare it as {' or '.join(allowed)} with --schema"
+                )
+                raise OptionError(f"cannot partition in this way by the column {name} of type {kinds[name]}; {remedy}")
+        return wanted
 
     def finish(self) -> None:
         """Do the work that follows a commit. It is repeated after a crash, so each step is idempotent."""
         self._deliver_dead_letters()
-        if self.plan.mode != LATEST:
-            self.table.merge_small_files(self.run)
+        self.table.merge_small_files()
         self.table.drop_staged()
+        if self.plan.format == "iceberg" and (names := ICEBERG_RESERVED.intersection(self.table.format.schema.names)):
+            self.table.notify(
+                f"Spark cannot read {', '.join(sorted(names))}, which Iceberg reserves; add --portable-names to rename"
+            )
 
     def _deliver_dead_letters(self) -> None:
-        staged, target = self.table.state.dead_letters, self.dead_letters
-        if not staged:
+        table, target = self.table, self.dead_letters
+        if not (staged := table.state.dead_letters):
             return
         if target is None:
             raise OptionError("the last run has left dead letters undelivered; name their table again")
         target.load()
         if list(target.state.delivered) != (paths := [file.path for file in staged]):
-            state = State(target.state.job, delivered=paths)
-            target.append(self.run, target.next_version(), DEAD_LETTER, state, self.table.format.location, staged)
-        target.merge_small_files(self.run)
-        state = replace(self.table.state, dead_letters=())
-        self.table.commit(self.table.next_version(), self.table.format.row, state, [], [], changes_data=False)
+            storage, repeated = table.format.storage, [BitMap64()] * len(staged)
+            if table.state.replaying:
+                repeated = table.run(staged, partial(_delivered, target.reader, target.format.files(), storage))
+            units = packed(Input(file, rows, storage) for file, rows in zip(staged, repeated, strict=True))
+            target.commit(
+                target.next_version(), target.unchanged_layout(), replace(target.state, delivered=paths), units
+            )
+        target.merge_small_files()
+        state = replace(table.state, dead_letters=())
+        table.commit(table.next_version(), table.unchanged_layout(), state, changes_data=False)
+
+
+def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, staged: TableFile) -> BitMap64:
+    """Return the staged dead letters that their table has already."""
+    names = [PARTITION, OFFSET, TXID]
+    letters = (row for batch in read_staged(storage, staged, names) for row in batch.select(names).to_pylist())
+    numbers = {(*row.values(),): number for number, row in enumerate(letters)}
+    stored = (
+        (*row.values(),) for file in files for batch in reader.record_columns(file, names) for row in batch.to_pylist()
+    )
+    return BitMap64([numbers[place] for place in stored if place in numbers])

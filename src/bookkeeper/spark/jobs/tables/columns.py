@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import base64
+import json
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from decimal import Decimal
+from typing import Any
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from .... import SchemaError
-from ....streams.internal import DataType, array_of, arrow_type, changes, leaves, map_of, merge, struct_of
+from ....streams.internal import DataType, array_of, arrow_type, leaves, map_of, merge, struct_of
+
+Path = tuple[str, ...]
+"""The names that lead to a nested column. Those within arrays and maps are `element`, `key` and `value`."""
+
+VOID, STRING, NO_FIELDS = DataType("void"), DataType("string"), DataType("struct")
+NESTED = ("struct", "array", "map")
 
 KEY, PARTITION, OFFSET, TIMESTAMP, TXID, DELETED = "_key", "_partition", "_offset", "_timestamp", "_txid", "_deleted"
 RECORD_COLUMNS = {
@@ -22,6 +32,10 @@ RECORD_COLUMNS = {
     DELETED: DataType("boolean"),
 }
 """The columns that describe a record, as opposed to those of its value."""
+HEADERS = "_headers"
+HEADERS_TYPE = array_of(struct_of([("key", STRING), ("value", DataType("binary"))]))
+PLACEHOLDER = "_empty"
+"""The only field of a struct that has had none, which Parquet cannot store. It is always null."""
 
 MAX_COLUMNS = 2000
 """The limit on columns, nested ones included. It stops JSON objects with unbounded keys from ruining a table."""
@@ -39,32 +53,95 @@ _SCALARS = {
 
 @dataclass(frozen=True, slots=True)
 class Columns:
-    """A row type, and what limits its evolution."""
+    """A row type, and what limits its evolution. Columns are named by their dotted paths."""
 
-    row: DataType = DataType("struct")  # noqa: RUF009
+    row: DataType = NO_FIELDS
     large: frozenset[str] = frozenset()
     """The `bigint` columns with a value that a `double` cannot hold exactly."""
 
     @classmethod
     def of(cls, rows: pa.StructArray) -> Columns:
         """Return the columns that hold these rows. Raises `SchemaError`."""
-        large = [path for path, leaf in leaf_arrays(rows) if leaf.type == pa.int64() and count_large(leaf)]
+        large = [path for path, leaf in leaf_arrays(rows) if leaf.type == pa.int64() and _has_large(leaf)]
         return cls(column_type(rows.type), frozenset(large))
 
-    def merged(self, other: Columns) -> Columns:
-        """Return the narrowest columns that hold the rows of both without loss. Raises `SchemaError`."""
+    def merged(self, other: Columns, *, unique_paths: bool = False) -> Columns:
+        """Return the narrowest columns that hold the rows of both without loss. Raises `SchemaError`.
+
+        - `unique_paths`: refuse a column `a.b` beside a column `a` with the field `b`, as Iceberg does.
+        """
         if other.row == self.row and other.large <= self.large:
             return self
-        row, large = merge(self.row, other.row, convert=True), self.large | other.large
-        kinds = dict(leaves(row))
-        if len(kinds) > MAX_COLUMNS:
+        large = self.large | other.large
+        row = widened(self.row, other.row, (), large)
+        if sum(1 for _ in leaves(row)) > MAX_COLUMNS:
             raise SchemaError(f"the table would exceed {MAX_COLUMNS:,} columns; declare a map for varying field names")
-        for path, kind in (*leaves(self.row), *leaves(other.row)):
-            if kind.name not in ("void", "string") and kinds[path].name == "string":
-                raise SchemaError(f"the column {path} would hold both text and numbers")
-            if path in large and kinds[path].name == "double":
-                raise SchemaError(f"the column {path} would hold both fractions and integers beyond 2^53")
+        seen: dict[str, Path] = {}
+        for path, _ in walk(row) if unique_paths else ():
+            if seen.setdefault(dotted := ".".join(path), path) != path:
+                outer = max(path, seen[dotted], key=len)[:-1]
+                raise SchemaError(f"Iceberg would have two columns {dotted}; {advice(outer)}")
         return Columns(row, large)
+
+
+class TypeConflictError(SchemaError):
+    """No type holds both a column's values and a new one."""
+
+    def __init__(self, path: Path, both: str) -> None:
+        super().__init__(f"the column {'.'.join(path)} would hold both {both}; {advice(path)}")
+
+
+def advice(path: Path, kind: str = "string") -> str:
+    """Return the remedy that gives a column this type."""
+
+    def quoted(name: str) -> str:
+        return name if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) else f"`{name.replace('`', '``')}`"
+
+    for name in reversed(path[1:]):
+        kind = f"array<{kind}>" if name == "element" else f"struct<{quoted(name)}:{kind}>"
+    return f"declare it with --schema '{quoted(path[0])} {kind}'"
+
+
+def widened(old: DataType, new: DataType, path: Path, large: frozenset[str] = frozenset()) -> DataType:
+    """Return the narrowest type that keeps the values of both types distinct. Raises `SchemaError`."""
+    if old == new or VOID in (old, new):
+        return new if old == VOID else old
+    if old.name == new.name and old.name in NESTED:
+        if old.name == "map" and old.children[0] != new.children[0]:
+            raise TypeConflictError(path, f"{old} and {new}")
+        known = dict(old.fields)
+        known |= {name: widened(known.get(name, VOID), kind, (*path, name), large) for name, kind in new.fields}
+        return replace(old, fields=struct_of(known.items()).fields)
+    try:
+        wider = merge(old, new, convert=STRING not in (old, new))
+    except SchemaError:
+        raise TypeConflictError(path, f"{old!s:.60} and {new!s:.60}") from None
+    if wider.name == "double" and ".".join(path) in large:
+        raise TypeConflictError(path, "fractions and integers beyond 2^53")
+    return replace(wider, renamed=False)
+
+
+def walk(kind: DataType, path: Path = ()) -> Iterator[tuple[Path, DataType]]:
+    """Yield every type within a type, outer ones first."""
+    for name, child in kind.fields:
+        yield (*path, name), child
+        yield from walk(child, (*path, name))
+
+
+def retyped(kind: DataType, types: Mapping[str, DataType], path: str = "") -> DataType:
+    """Replace the types at these dotted paths."""
+    fields = ((name, types.get(path + name) or retyped(child, types, f"{path}{name}.")) for name, child in kind.fields)
+    return replace(kind, fields=tuple(fields)) if types and kind.fields else kind
+
+
+def overlap(kind: DataType, other: DataType) -> DataType:
+    """Return a type without the fields that `other` lacks."""
+    if kind.name != other.name or kind.name not in NESTED:
+        return kind
+    known = dict(other.fields)
+    return replace(
+        kind, fields=tuple((name, overlap(each, known[name])) for name, each in kind.fields if name in known)
+    )
 
 
 def column_type(kind: pa.DataType, depth: int = 0) -> DataType:
@@ -86,19 +163,26 @@ def column_type(kind: pa.DataType, depth: int = 0) -> DataType:
     return DataType(_SCALARS[str(kind)])
 
 
-def storable(kind: DataType) -> DataType | None:
-    """Remove the parts of a type that have held only nulls and empty values. Returns None if nothing is left."""
-    if kind.name not in ("struct", "array", "map"):
-        return None if kind.name == "void" else kind
-    fields = tuple((name, kept) for name, child in kind.fields if (kept := storable(child)) is not None)
+def storable(kind: DataType, *, keep_empty: bool) -> DataType | None:
+    """Return a type that Parquet can store, without the fields that have held only nulls, or None if nothing is left.
+
+    With `keep_empty`, structs get a placeholder and arrays hold strings, if they have had only empty values.
+    """
+    if kind.name not in NESTED:
+        return None if kind == VOID else kind
+    missing = STRING if keep_empty and kind.name != "struct" else None
+    children = ((name, storable(child, keep_empty=keep_empty) or missing) for name, child in kind.fields)
+    fields = tuple((name, child) for name, child in children if child is not None)
     if not fields or (kind.name == "map" and len(fields) < 2):
-        return None
+        return struct_of([(PLACEHOLDER, DataType("boolean"))]) if keep_empty else None
     return replace(kind, fields=fields)
 
 
-def is_widened(old: DataType, new: DataType) -> bool:
-    """Return whether a column has changed its type, so that files written with `old` must be rewritten."""
-    return any(changes(old, new, added=False))
+def changed_types(old: DataType, new: DataType) -> dict[Path, tuple[DataType, DataType]]:
+    """Return the old and the new type of each column whose type differs by more than added fields."""
+    known = {} if old == new else dict(walk(old))
+    pairs = ((path, known[path], kind) for path, kind in walk(new) if path in known)
+    return {path: (was, now) for path, was, now in pairs if replace(was, fields=()) != replace(now, fields=())}
 
 
 def schema_of(row: DataType) -> pa.Schema:
@@ -119,9 +203,8 @@ def leaf_arrays(values: pa.Array, path: str = "") -> Iterator[tuple[str, pa.Arra
         yield path[:-1], values
 
 
-def count_large(numbers: pa.Array, limit: float = EXACT_IN_DOUBLE) -> int:
-    """Count the numbers whose magnitude exceeds `limit`."""
-    return pc.sum(pc.or_(pc.greater(numbers, limit), pc.less(numbers, -limit))).as_py() or 0
+def _has_large(numbers: pa.Array) -> bool:
+    return any(abs(bound or 0) > EXACT_IN_DOUBLE for bound in pc.min_max(numbers).as_py().values())
 
 
 def conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
@@ -140,51 +223,68 @@ def converted(values: pa.Array, kind: pa.DataType) -> pa.Array:
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), kind)
-    if pa.types.is_map(kind) and pa.types.is_struct(values.type):
-        return _as_map(values, kind)
-    if pa.types.is_nested(kind) and _shape(values.type) != _shape(kind):
-        raise pa.ArrowInvalid(f"a value of type {values.type} does not fit the type {kind}")
+    if kind == pa.string() and column_type(values.type) != STRING:
+        return pa.array([None if each is None else as_text(each) for each in values.to_pylist()], kind)
+    if not pa.types.is_nested(kind):
+        return values.cast(kind)
+    found = children_of(values)
+    children = [
+        converted(found[name], field.type) if name in found else pa.nulls(len(values), field.type)
+        for name, field in fields_of(kind).items()
+    ]
+    return assembled(values, kind, children)
+
+
+def as_text(value: Any, *, quoted: bool = False) -> str:
+    """Return a typed value for a `string` column: nested ones as JSON, bytes as Base64, and times as ISO 8601."""
+    if isinstance(value, dict):
+        members = [(name, each) for name, each in value.items() if each is not None]
+        return "{" + ",".join(":".join(as_text(part, quoted=True) for part in pair) for pair in members) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ",".join(as_text(each, quoted=True) for each in value) + "]"
+    if isinstance(value, Decimal):
+        return f"{value:f}"
+    if isinstance(value, bytes):
+        value = base64.b64encode(value).decode()
+    elif hasattr(value, "isoformat"):
+        value = value.isoformat()
+    return value if isinstance(value, str) and not quoted else json.dumps(value, ensure_ascii=False, default=str)
+
+
+def fields_of(kind: pa.DataType) -> dict[str, pa.Field]:
+    """Return the fields within an Arrow type, under their names in a `Path`."""
     if pa.types.is_struct(kind):
-        found = {field.name: values.field(index) for index, field in enumerate(values.type)}
-        children = [
-            converted(found[field.name], field.type) if field.name in found else pa.nulls(len(values), field.type)
-            for field in kind
-        ]
-        return pa.Array.from_buffers(kind, len(values), [values.is_valid().buffers()[1]], children=children)
+        return {field.name: field for field in kind}
     if pa.types.is_map(kind):
-        pairs = [converted(values.keys, kind.key_type), converted(values.items, kind.item_type)]
-        return _with_elements(values, kind, pa.StructArray.from_arrays(pairs, fields=[kind.key_field, kind.item_field]))
-    if pa.types.is_list(kind):
-        values = values.cast(pa.list_(values.type.value_field)) if pa.types.is_large_list(values.type) else values
-        return _with_elements(values, kind, converted(values.values, kind.value_type))
-    if pa.types.is_timestamp(kind) and kind.tz and pa.types.is_string(values.type):
-        zoned = pc.match_substring_regex(values, r"[T ].*[Z+-]")
-        return pc.if_else(zoned, values, None).cast(kind).fill_null(
-            pc.if_else(zoned, None, values).cast(pa.timestamp("us")).cast(kind)
-        )  # fmt: skip
-    return values.cast(kind)
+        return {"key": kind.key_field, "value": kind.item_field}
+    return {"element": kind.value_field} if pa.types.is_nested(kind) else {}
 
 
-def _shape(kind: pa.DataType) -> str:
-    """Return the name of a type without its parameters, such as `list`."""
-    return str(kind).partition("<")[0].removeprefix("large_")
+def with_fields(kind: pa.DataType, fields: list[pa.Field]) -> pa.DataType:
+    """Return a nested Arrow type with other fields."""
+    if pa.types.is_struct(kind):
+        return pa.struct(fields)
+    return pa.map_(fields[0].with_nullable(False), fields[1]) if pa.types.is_map(kind) else pa.list_(*fields)
 
 
-def _as_map(objects: pa.StructArray, kind: pa.DataType) -> pa.Array:
-    """Convert a struct to a map that has its non-null fields."""
-    children = objects.flatten()
-    present = [pc.indices_nonzero(child.is_valid()).to_numpy().astype(np.int64) for child in children]
-    rows = np.concatenate([np.zeros(0, np.int64), *present])
-    order = np.argsort(rows, kind="stable")
-    names = pa.array([field.name for field in objects.type], pa.string()).cast(kind.key_type)
-    keys = names.take(np.repeat(np.arange(len(names)), list(map(len, present)))[order])
-    parts = [converted(child.drop_null(), kind.item_type) for child in children]
-    items = pa.concat_arrays([pa.nulls(0, kind.item_type), *parts]).take(order)
-    offsets = pa.array(np.searchsorted(rows[order], np.arange(len(objects) + 1)), pa.int32())
-    pairs = pa.StructArray.from_arrays([keys, items], fields=[kind.key_field, kind.item_field])
-    buffers = [objects.is_valid().buffers()[1], offsets.buffers()[1]]
-    return pa.Array.from_buffers(kind, len(objects), buffers, children=[pairs])
+def children_of(values: pa.Array) -> dict[str, pa.Array]:
+    """Return the arrays within a nested array, under their names in a `Path`."""
+    if pa.types.is_struct(values.type):
+        return dict(zip(fields_of(values.type), values.flatten(), strict=True))
+    return {"key": values.keys, "value": values.items} if pa.types.is_map(values.type) else {"element": values.values}
 
 
-def _with_elements(lists: pa.Array, kind: pa.DataType, elements: pa.Array) -> pa.Array:
-    return pa.Array.from_buffers(kind, len(lists), lists.buffers()[:2], offset=lists.offset, children=[elements])
+def with_children(values: pa.Array, children: Mapping[str, pa.Array]) -> pa.Array:
+    """Return a nested array with other children."""
+    kind = with_fields(values.type, [pa.field(name, child.type) for name, child in children.items()])
+    return assembled(values, kind, list(children.values()))
+
+
+def assembled(like: pa.Array, kind: pa.DataType, children: list[pa.Array]) -> pa.Array:
+    """Return a nested array of these children, with the nulls and the lengths of `like`."""
+    if pa.types.is_struct(kind):
+        return pa.Array.from_buffers(kind, len(like), [like.is_valid().buffers()[1]], children=children)
+    if pa.types.is_map(kind):
+        children = [pa.StructArray.from_arrays(children, fields=[kind.key_field, kind.item_field])]
+    buffers = [like.is_valid().buffers()[1], pa.array(like.offsets.to_numpy(), pa.int32()).buffers()[1]]
+    return pa.Array.from_buffers(kind, len(like), buffers, children=children)

@@ -1,52 +1,65 @@
 """Turns records into table rows, and sets aside those that cannot be decoded or do not fit the table.
 
-Records are decoded many at a time. If that fails, each half is tried separately, down to the records at fault. So a
-decoder needs no error handling per record, and the first record with a new column decides its type.
+Plain JSON and typed rows are decoded many at a time, and everything else one record at a time. The first record with
+a new column decides its type.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from .... import SchemaError, StreamSchema
-from ....streams.internal import DataType, decode_rows, struct_of
+from ....streams.internal import DataType, arrow_type, decode_rows, struct_of
 from ...errors import JobError
 from ...streaming.subscription import topic_partition
 from .columns import (
     DELETED,
+    HEADERS,
     KEY,
+    NO_FIELDS,
     OFFSET,
     PARTITION,
-    RECORD_COLUMNS,
+    STRING,
     TIMESTAMP,
     TXID,
     Columns,
-    column_type,
-    converted,
-    schema_of,
+    children_of,
 )
-from .json_values import MAX_INFERRED, decode_json
-from .registry import Registry
+from .connect_values import START, Wrappers
+from .conversions import Targets
+from .debezium import NEW_KEY_HEADER, Change, change_of, unavailable_fields
+from .json_values import JsonReader, parse_json
+from .logical_types import Shape
+from .naming import Naming
+from .ordering import SOURCE, Place, places
+from .registry import FRAME_BYTES, Registry
 
 READ_COLUMNS = ("stream", "sequence_id", "txid", "timestamp", "key", "payload")
 """The connector's columns that decoding needs."""
-DEAD_LETTER = struct_of(
-    [
-        *((name, DataType("string")) for name in ("stream", "cause")),
-        ("value", DataType("binary")),
-        *((name, kind) for name, kind in RECORD_COLUMNS.items() if name != DELETED),
-    ]
+DEAD_LETTER = struct_of([("stream", STRING), ("cause", STRING), ("value", DataType("binary"))])
+VALUE, UNAVAILABLE, REKEYED = "value", "unavailable", "rekeyed"
+CHANGE = pa.schema([(DELETED, pa.bool_()), *SOURCE, (UNAVAILABLE, pa.list_(pa.string())), (REKEYED, pa.bool_())])
+"""What a decoded record has besides its own columns and `VALUE`, the struct of its value's columns. `UNAVAILABLE` names
+the columns that keep their earlier values, and `REKEYED` marks both records of a changed primary key."""
+FIRST_STEP, MAX_STEP = 16, 4096
+"""How many records are converted singly before Arrow's parser gets the rest again, with the fields that they had."""
+
+LEGACY_NOTICE = (
+    "release 0.4.0 created it, so it lacks Connect's types, the names of Avro's union branches and columns of only "
+    "empty values, and old rows may have Debezium's placeholders or repeated keys; only a new table corrects that"
 )
-FRAME_BYTES = 5
-"""Confluent's framing: a zero byte, then the schema id as a big-endian 32-bit integer."""
-_UNFRAMED, _TOMBSTONE = -1, -2
-_IMAGES = ("before", "after")
-_CONNECT_WRAPPER = r'(?s)^\s*\{\s*"schema"\s*:.*?,\s*"payload"\s*:(.*)\}\s*$'
+PLACEHOLDER_NOTICE = (
+    "events lack unchanged long values, and the mode append stores Debezium's placeholder; "
+    "use --mode latest, or REPLICA IDENTITY FULL in PostgreSQL"
+)
+_BAD = (ValueError, ArithmeticError, RecursionError, SchemaError, pa.ArrowTypeError, pa.ArrowNotImplementedError)
 
 
 @dataclass(frozen=True)
@@ -55,148 +68,245 @@ class Decoding:
 
     columns: Columns
     """The table's value columns so far."""
+    targets: Targets = field(default_factory=Targets)
+    naming: Naming = field(default_factory=Naming)
     schemas: Mapping[str, StreamSchema | None] = field(default_factory=dict)
     """The row schema of each typed stream."""
-    registry: Mapping[str, str] | None = None
     debezium: bool = False
-    needs_key: bool = False
+    latest: bool = False
     dead_letters: bool = False
     topic: bool = True
     """Whether stream names have the form `TOPIC/PARTITION`."""
+    legacy: bool = False
+    """Whether to keep the types of release 0.4.0."""
+    unique_paths: bool = False
+    never_empty: Sequence[str] = ()
+    """The columns in which the table would turn empty text into null."""
+
+
+class _Row(NamedTuple):
+    number: int
+    value: Any
+    change: tuple[Any, ...]
 
 
 class RecordDecoder:
     """Decodes the records of one task, and collects the rows, the dead letters and the columns that they need."""
 
     def __init__(self, decoding: Decoding, registry: Registry | None = None) -> None:
-        self._decoding = decoding
-        self._registry = registry
-        self._envelope: dict[str, DataType] = {}
-        """The fields of the last change events in JSON, which the next ones probably have too."""
+        self._decoding, self._registry, self._wrappers = decoding, registry, Wrappers()
+        self._json = JsonReader(decoding.columns, decoding.targets, decoding.naming, self._admit)
+        self._type_errors: dict[DataType, str | None] = {}
+        self._json_frames: set[bytes] = set()
         self.columns = decoding.columns
         self.rows: list[pa.RecordBatch] = []
         self.dead_letters: list[pa.RecordBatch] = []
+        self.truncations: list[Place] = []
+        self.notices: set[str] = set()
 
     def add(self, records: pa.RecordBatch) -> None:
         """Decode records with the columns `READ_COLUMNS`. Raises `JobError`, and the errors of `Registry.decoder`."""
         for stream in pc.unique(records.column("stream")).to_pylist():
-            own = _where(records, pc.equal(records.column("stream"), stream))
-            if self._decoding.needs_key and own.column("key").null_count:
-                keyless = own.column("key").is_null()
-                self._reject(own.filter(keyless), stream, "the record has no key, which the mode latest needs")
-                own = own.filter(pc.invert(keyless))
-            for frame, alike in self._by_frame(own, stream):
-                self._add_or_split(alike, stream, frame)
+            rest = _where(records, pc.equal(records.column("stream"), stream))
+            schema = self._decoding.schemas.get(stream)
+            if self._decoding.debezium:
+                self._add_singly(rest, schema)
+            elif schema is None:
+                self._add_json(rest)
+            else:
+                regular = self._regular(rest)
+                self._add_typed(_where(rest, regular), schema)
+                self._add_singly(rest.filter(pc.invert(regular)), schema)
+        if self._registry is not None and self._registry.lost_meaning:
+            self.notices.add(LEGACY_NOTICE)
 
-    def _by_frame(self, records: pa.RecordBatch, stream: str) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Group records by their schema id, or else as `_UNFRAMED` or `_TOMBSTONE`."""
+    def _regular(self, records: pa.RecordBatch) -> pa.BooleanArray:
+        valid = records.column("payload").is_valid()
+        return pc.and_(valid, records.column("key").is_valid()) if self._decoding.latest else valid
+
+    def _add_typed(self, records: pa.RecordBatch, schema: StreamSchema) -> None:
         values = records.column("payload")
-        frames = np.where(values.is_null().to_numpy(zero_copy_only=False), _TOMBSTONE, _UNFRAMED)
-        if self._decoding.schemas.get(stream) is None:
-            framed = pc.and_(pc.starts_with(values, "\0"), pc.greater_equal(pc.binary_length(values), FRAME_BYTES))
-            framed = framed.fill_null(False)
-            ids = b"".join(pc.binary_slice(values.filter(framed), 1, FRAME_BYTES).to_pylist())
-            frames[framed.to_numpy(zero_copy_only=False)] = np.frombuffer(ids, ">u4")
-        for frame in pc.unique(pa.array(frames)).to_pylist():
-            yield frame, _where(records, pa.array(frames == frame))
+        self._store(records, lambda part: decode_rows(values[part], schema).to_struct_array())
 
-    def _add_or_split(self, records: pa.RecordBatch, stream: str, frame: int) -> None:
-        try:
-            values, deleted = self._changes(records.column("payload"), stream, frame)
-            values = _renamed(values)
-            self.columns = self.columns.merged(Columns.of(values))
-        except (ValueError, OverflowError, RecursionError, pa.ArrowException, SchemaError) as error:
-            if isinstance(error, MemoryError):
-                raise
-            cause = str(error)
-        else:
-            names = [each.name for each in values.type]
-            columns = {**dict(zip(names, values.flatten(), strict=True)), **self._position(records, stream)}
-            self.rows.append(pa.record_batch({**columns, DELETED: deleted}))
-            return
-        if len(records) == 1:
-            self._reject(records, stream, cause)
-            return
-        for half in records[: len(records) // 2], records[len(records) // 2 :]:
-            self._add_or_split(half, stream, frame)
+    def _add_json(self, records: pa.RecordBatch) -> None:
+        step, tried = FIRST_STEP, Columns()
+        while len(records):
+            if self._json.seen != tried:
+                tried, records = self._json.seen, self._add_plain_json(records)
+            self._add_singly(records[:step], None)
+            records, step = records[step:], step * 8
 
-    def _changes(self, values: pa.Array, stream: str, frame: int) -> tuple[pa.StructArray, pa.Array]:
-        """Return the row of each value, and whether it deletes its key."""
-        if frame == _TOMBSTONE:
-            return pa.nulls(len(values), pa.struct([])), pa.repeat(True, len(values))
-        rows = self._decode(values, stream, frame)
+    def _add_plain_json(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        """Add the records that Arrow can parse, and return the others."""
+        values, regular = records.column("payload"), self._regular(records)
+        if "schema" in dict(self._json.seen.row.fields):
+            regular = pc.and_not_kleene(regular, pc.match_substring_regex(values, START))
+        if regular.false_count:
+            values = pc.if_else(regular, values, b"")
+        if self._json_frames:
+            framed = pc.is_in(pc.binary_slice(values, 0, FRAME_BYTES), pa.array(self._json_frames))
+            values = pc.if_else(framed, pc.binary_replace_slice(values, 0, FRAME_BYTES, b""), values)
+        if (found := self._json.read_plain(values)) is None:
+            return records
+        self._store(_where(records, found[0]), found[1].__getitem__)
+        return records.filter(pc.invert(found[0]))
+
+    def _add_singly(self, records: pa.RecordBatch, schema: StreamSchema | None) -> None:
+        for start in range(0, len(records), MAX_STEP):
+            some, causes = records.slice(start, MAX_STEP), {}
+            groups: dict[int, tuple[DataType | None, list[_Row]]] = {}
+            keyless = some.column("key").is_null().to_pylist()
+            for number, value in enumerate(some.column("payload").to_pylist()):
+                try:
+                    shape, change = self._change(value, schema)
+                    if change.operation == "t":
+                        self._truncate(some.slice(number, 1), change)
+                    elif keyless[number] and self._decoding.latest:
+                        raise ValueError("the record has no key, which the mode latest needs")
+                    else:
+                        kind, row = shape and shape.kind, self._row(some, number, shape, change)
+                        if id(kind) not in groups and kind is not None:
+                            self._admit_type(kind)
+                        groups.setdefault(id(kind), (kind, []))[1].append(row)
+                except _BAD as error:
+                    causes[number] = str(error)
+            self._reject(some.take(np.fromiter(causes, int)), list(causes.values()))
+            for kind, rows in groups.values():
+                numbers, values, changes = zip(*rows, strict=True)
+                described = pa.RecordBatch.from_struct_array(pa.array(changes, pa.struct(CHANGE)))
+                self._store(some.take(list(numbers)), partial(_array, values, kind or self._json.seen.row), described)
+
+    def _change(self, value: bytes | None, schema: StreamSchema | None) -> tuple[Shape | None, Change]:
+        """Decode a value, and return the shape of its row and what it does."""
+        if value is None:
+            return Shape(NO_FIELDS), Change("d", None)
+        shape, row = self._decode(value) if schema is None else (Shape(schema.row), schema.decode(value))
         if self._decoding.debezium:
-            return _unwrap_debezium(rows)
-        if rows.null_count:
+            change = change_of(row)
+            if change.row is None or (change.operation == "d" and self._decoding.latest):
+                return Shape(NO_FIELDS), change._replace(row=None)
+            return shape and Shape(dict(shape.kind.fields)["before" if change.operation == "d" else "after"]), change
+        if shape is not None and shape.from_connect:
+            rewritten = isinstance(row, dict) and row.get("__deleted") in ("true", True) and not self._decoding.legacy
+            if row is None or rewritten:
+                return shape, Change("d", None if self._decoding.latest else row)
+        if row is None and (shape is None or shape.kind.name == "struct"):
             raise ValueError("the value is null, but not a tombstone")
-        return rows, pa.repeat(False, len(values))
+        return shape, Change("u", row)
 
-    def _decode(self, values: pa.Array, stream: str, frame: int) -> pa.StructArray:
-        if (schema := self._decoding.schemas.get(stream)) is not None:
-            return decode_rows(values, schema).to_struct_array()
-        if frame != _UNFRAMED:
+    def _decode(self, value: bytes) -> tuple[Shape | None, Any]:
+        if len(value) >= FRAME_BYTES and value[0] == 0:
+            frame, body = value[:FRAME_BYTES], value[FRAME_BYTES:]
             if self._registry is None:
-                raise ValueError(f"the value names schema {frame} of a schema registry; give the registry's URL")
-            values = pc.binary_replace_slice(values, 0, FRAME_BYTES, b"")
-            if (decode := self._registry.decoder(frame)) is not None:
-                return decode(values)
-        if not self._decoding.debezium:
-            return decode_json(values, self.columns.row)
-        payloads = pc.replace_substring_regex(values, _CONNECT_WRAPPER, r"\1", max_replacements=1)
-        envelope = self._envelope if len(values) > MAX_INFERRED else {}
-        events = decode_json(payloads, struct_of((envelope | dict.fromkeys(_IMAGES, self.columns.row)).items()))
-        self._envelope = dict(column_type(events.type).fields)
-        return events
+                raise ValueError(
+                    f"the value names schema {int.from_bytes(frame)} of a schema registry; give the registry's URL"
+                )
+            if (decode := self._registry.decoder(int.from_bytes(frame))) is not None:
+                return decode(body)
+            self._json_frames.add(frame)
+            return None, parse_json(body)
+        if (wrapper := self._wrappers.of(value)) is not None and wrapper.field is not None:
+            if not self._decoding.legacy:
+                return wrapper.decode(value)
+            self.notices.add(LEGACY_NOTICE)
+            if wrapper.payload(value).strip() == b"null":
+                return Shape(NO_FIELDS, from_connect=True), None
+        return None, parse_json(wrapper.payload(value) if wrapper and self._decoding.debezium else value)
 
-    def _position(self, records: pa.RecordBatch, stream: str) -> dict[str, pa.Array]:
-        partition = topic_partition(stream)[1] if self._decoding.topic else 0
+    def _row(self, records: pa.RecordBatch, number: int, shape: Shape | None, change: Change) -> _Row:
+        decoding, row, deleted = self._decoding, change.row, change.operation == "d"
+        from_database = decoding.debezium or (shape is not None and shape.from_connect)
+        omitted = unavailable_fields(row) if from_database and isinstance(row, dict) else []
+        if omitted and decoding.latest:
+            row = row | dict.fromkeys(omitted)
+        elif omitted:
+            self.notices.add(PLACEHOLDER_NOTICE)
+        columns = [] if deleted else [column for name in omitted if (column := decoding.naming.column((), name))]
+        rekeyed = bool(columns) and change.operation == "c"
+        if deleted and change.position is not None and "headers" in records.schema.names:
+            rekeyed = any(each["key"] == NEW_KEY_HEADER for each in records.column("headers")[number].as_py() or ())
+        row = self._json.convert(row) if shape is None else row
+        return _Row(number, row, (deleted, *change.source, columns or None, rekeyed))
+
+    def _truncate(self, record: pa.RecordBatch, change: Change) -> None:
+        if not self._decoding.latest:
+            raise ValueError("a truncation has no row in the mode append; use --mode latest")
+        source = {name: [value] for name, value in zip(SOURCE.names, change.source, strict=True)}
+        self.truncations += places(pa.record_batch(self._described(record) | source))
+
+    def _store(
+        self, records: pa.RecordBatch, build: Callable[[slice], pa.StructArray], changes: pa.RecordBatch | None = None
+    ) -> None:
+        """Add records whose values have one type. If only some of the values fail, each half is tried separately."""
+        parts = [slice(0, len(records))] if len(records) else []
+        while parts:
+            some = records[part := parts.pop()]
+            try:
+                self._admit(Columns.of(values := self._fitted(build(part))))
+            except _BAD as error:
+                if len(some) == 1:
+                    self._reject(some, [str(error)])
+                else:
+                    parts += slice(middle := part.start + len(some) // 2, part.stop), slice(part.start, middle)
+                continue
+            own = (
+                {DELETED: pa.repeat(False, len(some))}
+                if changes is None
+                else children_of(changes[part].to_struct_array())
+            )
+            self.rows.append(pa.record_batch({VALUE: values, **self._described(some), **own}))
+
+    def _admit_type(self, kind: DataType) -> None:
+        """Add the columns for typed values. Raises `SchemaError`."""
+        if kind not in self._type_errors:
+            try:
+                self._admit(Columns.of(self._fitted(_array((), kind, slice(0)))))
+                self._json.expect(self.columns.row)
+                self._type_errors[kind] = None
+            except SchemaError as error:
+                self._type_errors[kind] = str(error)
+        if cause := self._type_errors[kind]:
+            raise SchemaError(cause)
+
+    def _fitted(self, values: pa.StructArray) -> pa.StructArray:
+        values = self._decoding.targets.applied(self._decoding.naming.of_array(values))
+        for name in self._decoding.never_empty:
+            found = children_of(values).get(name)
+            if found is not None and found.type == pa.string() and pc.equal(found, "").true_count:
+                raise ValueError(f"Delta would read the empty text in {name} as null; choose another --partition-by")
+        return values
+
+    def _admit(self, needed: Columns) -> None:
+        self.columns = self.columns.merged(needed, unique_paths=self._decoding.unique_paths)
+
+    def _described(self, records: pa.RecordBatch) -> dict[str, pa.Array]:
+        partition = topic_partition(records.column("stream")[0].as_py())[1] if self._decoding.topic else 0
         return {
             KEY: records.column("key"),
             PARTITION: pa.repeat(pa.scalar(partition, pa.int32()), len(records)),
             OFFSET: records.column("sequence_id"),
             TIMESTAMP: records.column("timestamp"),
             TXID: records.column("txid"),
-        }
+        } | ({HEADERS: records.column("headers")} if "headers" in records.schema.names else {})
 
-    def _reject(self, records: pa.RecordBatch, stream: str, cause: str) -> None:
+    def _reject(self, records: pa.RecordBatch, causes: list[str]) -> None:
+        if not causes:
+            return
+        causes = [cause.encode(errors="backslashreplace").decode() for cause in causes]
         if not self._decoding.dead_letters:
             raise JobError(
-                f"stream {stream}, offset {records.column('sequence_id')[0]}: {cause}. "
-                "To set such records aside, name a dead-letter table"
+                f"stream {records.column('stream')[0]}, offset {records.column('sequence_id')[0]}: {causes[0]}. "
+                "To set such records aside, name a dead-letter table with --dead-letters"
             )
-        columns = [records.column("stream"), pa.repeat(cause, len(records)), records.column("payload")]
-        columns += self._position(records, stream).values()
-        self.dead_letters.append(pa.RecordBatch.from_arrays(columns, schema=schema_of(DEAD_LETTER)))
+        letters = {"stream": records.column("stream"), "cause": causes, "value": records.column("payload")}
+        self.dead_letters.append(pa.record_batch(letters | self._described(records)))
 
 
 def _where(records: pa.RecordBatch, wanted: pa.Array) -> pa.RecordBatch:
     return records if wanted.false_count == 0 else records.filter(wanted)
 
 
-def _renamed(rows: pa.StructArray) -> pa.StructArray:
-    """Prefix `value` to fields that have the name of a record column."""
-    names = [each.name for each in rows.type]
-    if not any(name.lower() in RECORD_COLUMNS for name in names):
-        return rows
-    names = [f"value{name}" if name.lower() in RECORD_COLUMNS else name for name in names]
-    return pa.StructArray.from_arrays(rows.flatten(), names)
-
-
-def _unwrap_debezium(events: pa.StructArray) -> tuple[pa.StructArray, pa.Array]:
-    """Return the row after each change event, or before it for a deletion, and whether it is a deletion."""
-    parts = dict(zip((each.name for each in events.type), events.flatten(), strict=True))
-    nothing = pa.nulls(len(events))
-    operations = pc.if_else(events.is_null(), "d", parts.get("op", nothing).cast(pa.string()))
-    if unknown := set(pc.unique(operations).to_pylist()) - {"c", "r", "u", "d"}:
-        other = unknown.pop()
-        raise ValueError(f"Debezium's operation {other!r} is not supported" if other else "the value has no field op")
-    deleted = pc.equal(operations, "d")
-    images = [parts.get(name, nothing) for name in _IMAGES]
-    images = [pa.nulls(len(events), pa.struct([])) if each.null_count == len(each) else each for each in images]
-    if not all(pa.types.is_struct(each.type) for each in images):
-        raise ValueError("the fields before and after must be objects")
-    if pc.and_not(images[1].is_null(), deleted).true_count:
-        raise ValueError("the change event has no field after")
-    both = pa.struct(schema_of(Columns.of(images[1]).merged(Columns.of(images[0])).row))
-    positions = np.arange(len(events)) + len(events) * pc.invert(deleted).to_numpy(zero_copy_only=False)
-    return pa.concat_arrays([converted(each, both) for each in images]).take(positions), deleted
+def _array(values: Sequence[Any], kind: DataType, part: slice) -> pa.StructArray:
+    """Build the rows of some values. One that is no struct becomes the column `value`."""
+    rows = pa.array(values[part], arrow_type(kind))
+    return rows if kind.name == "struct" else pa.StructArray.from_arrays([rows], ["value"])

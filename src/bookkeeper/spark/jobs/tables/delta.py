@@ -1,139 +1,299 @@
-"""Commits to a Delta Lake table with `deltalake`."""
+"""Commits to a Delta Lake table with `deltalake`.
+
+The library cannot commit deletion vectors, or a changed type or partitioning together with files. Only such commits
+are written directly. Its VACUUM is not used, because it ignores that one file can be removed with several vectors.
+"""
 
 from __future__ import annotations
 
 import json
 import math
+import re
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qsl
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 from deltalake.transaction import AddAction, RemoveAction
 
-from ....streams.internal import DataType, Location
+from ....streams.internal import DataType, Location, arrow_type
 from ...errors import JobError, OptionError
-from ...files import locate, make_durable, open_files, setting
-from .columns import column_type, is_widened, schema_of
-from .formats import VERSION_KEY, Commit, CommitConflictError, TableFormat
-from .layout import TableFile
+from ...files import locate, setting
+from .columns import changed_types, column_type, fields_of, overlap, retyped, schema_of, with_fields
+from .conversions import YEARS_1_TO_9999
+from .deletion_vectors import read_vector, write_vectors
+from .delta_log import Action, DeltaLog
+from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, CommitConflictError, DataFile, FileLayout, TableFormat
+from .plan import IDENTITY, PartitionBy
+from .storage import Storage
 
-SUPPORTED_FEATURES = {"timestampNtz", "appendOnly", "invariants"}
+SUPPORTED_FEATURES = {
+    "timestampNtz", "appendOnly", "invariants", "deletionVectors", "changeDataFeed", "checkConstraints",
+    "generatedColumns", "columnMapping", "vacuumProtocolCheck",
+}  # fmt: skip
+"""Some of these are refused only while the table uses them."""
+_FILE_RETENTION, _LOG_RETENTION = "delta.deletedFileRetentionDuration", "delta.logRetentionDuration"
+_VECTORS = "delta.enableDeletionVectors"
+_DERIVED = b"bookkeeper.partition"
+"""In the metadata of a partition column that the job computes: the transform, a space, and the source column."""
+_PERIODS = {"year": "%Y", "month": "%Y-%m", "day": "%Y-%m-%d", "hour": "%Y-%m-%d-%H"}
+_SECONDS = {"millisecond": 0.001, "second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _BOUNDED = (pa.int32(), pa.int64(), pa.date32(), pa.string())
 """The types whose Parquet bounds are valid as Delta's statistics. Timestamps are rounded for them."""
 
 
 class DeltaFormat(TableFormat):
-    """A Delta table. The job's version is that of an application transaction."""
+    """A Delta table. The job's version is that of an application transaction, and its state is in the commit's info."""
 
-    def __init__(self, location: str, history: float) -> None:
+    def __init__(self, location: str) -> None:
         self._place = locate(location)
         if not (self._place.is_local or self._place.is_s3):
             raise OptionError(f"a Delta table must be in a folder or on S3, not at {self._place.name}")
-        self.location = str(self._place)
-        self._files, self._root = open_files(self.location)
-        self._log_days = math.ceil(history / 86400) + 1
-        self._table: DeltaTable | None = None
+        self.name, self.storage = self._place.name, Storage(str(self._place))
+        self._log = DeltaLog(self.storage, self.name, _storage_options(self._place))
+        self._number = self._synced = -1
+        self._counted = -1, 0
+        """A commit's number, and the files after it."""
 
     def load(self, initial: DataType) -> None:
         with self._translated():
-            if self._table is None:
+            if self._number < 0:
                 self._table = self._open(initial)
-            else:
+            elif not self._log.is_last(self._table.version()):
                 self._table.update_incremental()
-            self._check(self._table)
-            self.version = self._table.transaction_version(VERSION_KEY)
-            self.row = column_type(pa.struct(pa.schema(self._table.schema().to_arrow())))
-            listed = pa.table(self._table.get_add_actions())
-        found = listed.select(["path", "size_bytes"]).to_pylist() if len(listed) else []
-        self.files = [TableFile(unquote(file["path"]), file["size_bytes"]) for file in found]
+            if self._number != self._table.version():
+                self._describe()
 
     def _open(self, initial: DataType) -> DeltaTable:
-        uri, options = self._place.name, _storage_options(self._place)
         if self._place.is_local:
-            self._files.create_dir(self._root)
+            self.storage.locate("")[0].create_dir(self.name)
         try:
-            return DeltaTable(uri, storage_options=options)
+            return DeltaTable(self.name, storage_options=_storage_options(self._place))
         except TableNotFoundError:
-            names = "delta.logRetentionDuration", "delta.deletedFileRetentionDuration"  # checkpoints list those files
-            retention = dict.fromkeys(names, f"interval {self._log_days} days")
-            return DeltaTable.create(uri, schema_of(initial), configuration=retention, storage_options=options)
+            return DeltaTable.create(self.name, schema_of(initial), storage_options=_storage_options(self._place))
 
-    def _check(self, table: DeltaTable) -> None:
-        protocol, metadata = table.protocol(), table.metadata()
-        features = {*(protocol.writer_features or ())} - SUPPORTED_FEATURES
-        if 2 < protocol.min_writer_version < 7:
-            features.add(f"writer version {protocol.min_writer_version}")
-        if metadata.partition_columns:
-            features.add("partition columns")
-        if features:
-            raise OptionError(f"the table {self._place.name} uses {min(features)}, which the job does not support")
+    def _describe(self) -> None:
+        metadata, full = self._table.metadata(), pa.schema(self._table.schema().to_arrow())
+        self._settings = metadata.configuration
+        self._check()
+        derived = {each.name: each.metadata[_DERIVED].decode() for each in full if _DERIVED in (each.metadata or {})}
+        self._partitions = {
+            name: PartitionBy(*derived.get(name, f"{IDENTITY} {name}").split(" ", 1))
+            for name in metadata.partition_columns
+        }
+        self.schema = pa.schema(each for each in full if each.name not in derived)
+        self.row, self._number = column_type(pa.struct(self.schema)), self._table.version()
+        self.version = self._table.transaction_version(VERSION_KEY) or 0
+        self.retention = _seconds(self._settings.get(_FILE_RETENTION, "1 week"))
+        self.marks_rows = self._settings.get(_VECTORS, "").lower() == "true"
+        self._listed: dict[DataFile, Action] | None = None
 
-    def file_schema(self, row: DataType) -> pa.Schema:
-        return schema_of(row)
+    def _check(self) -> None:
+        features = sorted({*(self._table.protocol().writer_features or ())} - SUPPORTED_FEATURES)
+        refused = [f"the feature {name}; drop it with ALTER TABLE DROP FEATURE" for name in features]
+        if self._settings.get("delta.columnMapping.mode", "none") != "none":
+            refused.append("column mapping; set the property delta.columnMapping.mode to none")
+        refused += [
+            f"the constraint {key[18:]}; drop it" for key in self._settings if key.startswith("delta.constraints.")
+        ]
+        if re.search(r'"delta\.(invariants|generationExpression|identity\.\w+)":', self._table.schema().to_json()):
+            refused.append("generated columns and invariants; write a new table")
+        if refused:
+            raise OptionError(f"table {self.name}: the job does not support {refused[0]}")
+
+    def checkpoint(self) -> Checkpoint:
+        found = self._log.checkpoint(self._number, self.version)
+        self.version = max(self.version, found.version)  # the owner can let transactions expire
+        self._sync()
+        return found
+
+    def _sync(self) -> None:
+        """Make the last commits durable, including those of a job that was killed."""
+        self._log.sync(range(max(self._synced + 1, self._table.version() - 8), self._table.version() + 1))
+        self._synced = self._table.version()
+
+    def files(self) -> list[DataFile]:
+        return list(self._actions())
+
+    def file_count(self) -> int:
+        if self._counted[0] != self._number:
+            with self._translated():
+                self._counted = self._number, len(self._table.file_uris())
+        return self._counted[1]
+
+    def _actions(self) -> dict[DataFile, Action]:
+        """Return the fields that identify each file in an action."""
+        if self._listed is None:
+            with self._translated():
+                found = pa.table(self._table.get_add_actions())
+            wanted = {"path", "size_bytes", "partition", "deletion_vector"}.intersection(found.column_names)
+            self._listed = dict(map(self._listed_file, found.select(list(wanted)).to_pylist()))
+        return self._listed
+
+    def _listed_file(self, found: Mapping[str, Any]) -> tuple[DataFile, Action]:
+        values = {name: (found["partition"] or {}).get(name) for name in self._partitions}
+        action = {"path": found["path"], "size": found["size_bytes"], "partitionValues": _as_texts(values)}
+        if vector := found.get("deletion_vector"):
+            action["deletionVector"] = {key: value for key, value in vector.items() if value is not None}
+        deletions = partial(read_vector, vector) if vector else None
+        return DataFile(next(self._log.paths(action)), action["size"], (*values.values(),), deletions, values), action
+
+    def never_empty(self, partitions: Sequence[PartitionBy] | None) -> list[str]:
+        return [each.column for each in (self._partitions.values() if partitions is None else partitions)]
+
+    def set_retention(self, seconds: float, *, replace: bool) -> None:
+        log = f"interval {math.ceil(seconds / 86_400) + 1} days"  # release 0.4.0 stored this for the files too
+        wanted = {_LOG_RETENTION: max(self._settings.get(_LOG_RETENTION, log), log, key=_seconds)}
+        if replace or self._settings.get(_FILE_RETENTION, log) == log:
+            self._set(wanted | {_FILE_RETENTION: f"interval {math.ceil(seconds)} seconds"})
+
+    def allow_marks(self) -> None:
+        self._set({_VECTORS: "true"})
+
+    def _set(self, settings: dict[str, str]) -> None:
+        if not settings.items() <= self._settings.items():
+            with self._translated():
+                self._table.alter.set_table_properties(settings, commit_properties=CommitProperties(None, 0))
+
+    def prepare(
+        self, row: DataType, partitions: Sequence[PartitionBy] | None, renamed: Mapping[str, str]
+    ) -> FileLayout:
+        if partitions is None:
+            partitions = [PartitionBy(how, renamed.get(name, name)) for how, name in self._partitions.values()]
+        named = {
+            name if how == IDENTITY else f"_{name.lstrip('_')}_{how}": PartitionBy(how, name)
+            for how, name in partitions
+        }
+        old = pa.struct(each.with_name(renamed.get(each.name, each.name)) for each in self.schema)
+        schema = full = pa.schema(_evolved(old, row))
+        for name, (how, source) in named.items():
+            if how != IDENTITY:
+                if name.lower() in map(str.lower, full.names):
+                    raise OptionError(f"{name} is both a field and a partition column; choose another --partition-by")
+                kind = pa.date32() if how == "day" else pa.string()
+                full = full.append(pa.field(name, kind, metadata={_DERIVED: f"{how} {source}"}))
+        self._renames = overlap(self.row, row) != self.row
+        self._replaces = self._renames or bool(changed_types(self.row, row)) or named != self._partitions
+        self._next = row, full, list(named)
+        transforms = [((name,), partial(_partition_values, how, name)) for how, name in partitions]
+        return FileLayout(schema, transforms, self._replaces)
 
     def commit(self, commit: Commit) -> None:
-        table, now = self._table, int(time.time() * 1000)
-        assert table is not None
-        widened = is_widened(self.row, commit.row)
-        actions: list[AddAction | RemoveAction] = [
-            AddAction(file.path, file.size, {}, now, commit.changes_data, self._statistics(file))
+        row, _, names = self._next
+        now, changes = int(time.time() * 1000), commit.changes_data
+        removed = [self._actions()[file] for file in (*commit.removed, *commit.marked)]
+        if removed and changes and self._settings.get("delta.appendOnly", "").lower() == "true":
+            raise OptionError(f"the job must replace rows of {self.name}; unset its property delta.appendOnly")
+        added: list[Action] = [
+            {"path": file.path, "size": file.size, "stats": self._statistics(file, names)}
+            | {"partitionValues": _as_texts(dict(zip(names, file.partition, strict=True)))}
             for file in commit.added
         ]
-        if widened:  # only an overwrite can change a type, and it removes all files by itself
-            assert set(commit.removed) == set(self.files)
-        else:
-            actions += [RemoveAction(file.path, commit.changes_data, now, file.size, {}) for file in commit.removed]
-        properties = CommitProperties(max_commit_retries=0, app_transactions=[Transaction(VERSION_KEY, commit.version)])
+        vectors = write_vectors(self.storage, commit.version, commit.marked.values())
+        for file, vector in zip(commit.marked, vectors, strict=True):
+            added.append(
+                {**self._actions()[file], "deletionVector": vector, "stats": self._statistics(file, names, tight=False)}
+            )
+        count = self.file_count() + len(added) - len(removed)
         with self._translated():
-            self._add_columns(table, commit.row)
-            version = table.version() + 1
-            mode = "overwrite" if widened else "append"
-            table.create_write_transaction(actions, mode, schema_of(commit.row), commit_properties=properties)
-        self._sync(version)
+            number = self._number + self._add_columns(row, commit.interim_state)
+            if self._table.version() != number:
+                raise CommitConflictError(f"another writer has changed the table {self.name}")
+            if self._replaces or any("deletionVector" in each or "%" in each["path"] for each in (*added, *removed)):
+                self._commit_directly(commit, added, removed, now)
+            else:
+                actions: list[AddAction | RemoveAction] = [
+                    *(AddAction(a["path"], a["size"], a["partitionValues"], now, changes, a["stats"]) for a in added),
+                    *(RemoveAction(r["path"], changes, now, r["size"], r["partitionValues"]) for r in removed),
+                ]
+                once = CommitProperties({STATE_KEY: commit.state}, 0, [Transaction(VERSION_KEY, commit.version)])
+                self._table.create_write_transaction(
+                    actions, "append", self._table.schema(), names, commit_properties=once
+                )
+        self._counted = number + 1, count
 
-    def _add_columns(self, table: DeltaTable, row: DataType) -> None:
-        """Add the new columns and fields in a commit of their own, which also enables the features that they need."""
-        known = dict(self.row.fields)
-        extended = _extended(self.row, row)
-        if changed := tuple(field for field in extended.fields if known.get(field[0]) != field[1]):
-            fields = Schema.from_arrow(schema_of(DataType("struct", changed))).fields
-            table.alter.add_columns(fields, commit_properties=CommitProperties(max_commit_retries=0))
+    def _add_columns(self, row: DataType, state: str) -> bool:
+        """Add any new columns and fields in a commit of their own, which also enables the features that they need."""
+        known, kept = (
+            dict(self.row.fields),
+            {".".join(path): old for path, (old, _) in changed_types(self.row, row).items()},
+        )
+        changed = tuple(each for each in retyped(row, kept).fields if known.get(each[0]) != each[1])
+        if self._renames or not changed:
+            return False
+        fields = Schema.from_arrow(pa.schema(_evolved(pa.struct(self.schema), DataType("struct", changed)))).fields
+        self._table.alter.add_columns(fields, commit_properties=CommitProperties({STATE_KEY: state}, 0))
+        return True
 
-    def _sync(self, version: int) -> None:
-        """Make the log durable up to this commit, since `deltalake` does not sync local files."""
-        for number in range(max(version - 2, 0), version + 1):
-            path = f"{self._root}/_delta_log/{number:020}.json"
-            if self._place.is_local and self._files.get_file_info(path).is_file:
-                make_durable(self._files, path)
+    def _commit_directly(self, commit: Commit, added: Sequence[Action], removed: Sequence[Action], now: int) -> None:
+        number, changes = self._table.version() + 1, {"dataChange": commit.changes_data}
+        info = {"timestamp": now, "operation": "WRITE", "operationParameters": {}, "isBlindAppend": False}
+        actions: list[Action] = [
+            {"commitInfo": info | {STATE_KEY: commit.state}},
+            {"txn": {"appId": VERSION_KEY, "version": commit.version}},
+            *(
+                {"remove": {**each, **changes, "deletionTimestamp": now, "extendedFileMetadata": True}}
+                for each in removed
+            ),
+            *({"add": {**each, **changes, "modificationTime": now}} for each in added),
+        ]
+        if self._replaces:
+            assert set(commit.removed) == set(self.files())
+            old, (_, schema, names) = self._table.metadata(), self._next
+            kept = {"id": old.id, "name": old.name, "description": old.description, "createdTime": old.created_time}
+            kept |= {"format": {"provider": "parquet", "options": {}}, "configuration": old.configuration}
+            actions.append(
+                {"metaData": kept | {"schemaString": Schema.from_arrow(schema).to_json(), "partitionColumns": names}}
+            )
+        self._log.write(number, actions)
+        if (number + 1) % int(self._settings.get("delta.checkpointInterval", 100)) == 0:
+            self._table.update_incremental()
+            self._table.create_checkpoint()
+            if self._settings.get("delta.enableExpiredLogCleanup", "").lower() != "false":
+                self._table.cleanup_metadata()
 
-    def _statistics(self, file: TableFile) -> str:
+    def expiring(self) -> AbstractContextManager[set[str]]:
+        return self._log.cleaning(self._number, self.retention)
+
+    def retained(self) -> Iterator[str]:
+        for action in self._actions().values():
+            yield from self._log.paths(action)
+        yield from self._log.removed(range(self._log.first_recent(self._number, self.retention), self._number + 1))
+
+    def _statistics(self, file: DataFile, partitions: Sequence[str], *, tight: bool = True) -> str:
         """Return the row count and the bounds of top-level columns, with which readers skip files."""
-        footer = pq.read_metadata(f"{self._root}/{file.path}", filesystem=self._files)
+        with self.storage.open(file.path) as source:
+            footer = pq.read_metadata(source)
         kinds = {field.name: field.type for field in footer.schema.to_arrow_schema()}
         found: dict[str, Any] = {"numRecords": footer.num_rows, "minValues": {}, "maxValues": {}, "nullCount": {}}
         for index, column in enumerate(footer.schema):
             parts = [footer.row_group(group).column(index).statistics for group in range(footer.num_row_groups)]
-            if column.path != column.name or not all(part and part.has_null_count for part in parts):
+            if (
+                column.path != column.name
+                or column.name in partitions
+                or not all(part and part.has_null_count for part in parts)
+            ):
                 continue
             found["nullCount"][column.name] = sum(part.null_count for part in parts)
             if all(part.has_min_max for part in parts) and (bounds := _bounds(kinds[column.name], parts)):
                 found["minValues"][column.name], found["maxValues"][column.name] = bounds
-        return json.dumps(found, default=str)
+        return json.dumps(found if tight else found | {"tightBounds": False}, default=str)
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
         try:
             yield
         except CommitFailedError as error:
-            raise CommitConflictError(f"cannot commit to {self._place.name}: {error}") from error
+            raise CommitConflictError(f"cannot commit to {self.name}: {error}") from error
         except DeltaError as error:
-            raise JobError(f"table {self._place.name}: {error}") from error
+            raise JobError(f"table {self.name}: {error}") from error
 
 
 def _bounds(kind: pa.DataType, parts: list[Any]) -> tuple[Any, Any] | None:
@@ -146,13 +306,44 @@ def _bounds(kind: pa.DataType, parts: list[Any]) -> tuple[Any, Any] | None:
     return (least, greatest) if kind in _BOUNDED and max(len(str(least)), len(str(greatest))) <= 64 else None
 
 
-def _extended(old: DataType, new: DataType) -> DataType:
-    """Return the type `new`, but with the old type for each scalar that exists in both."""
-    if not old.fields:
-        return old
-    known = dict(old.fields)
-    fields = tuple((name, _extended(known[name], kind) if name in known else kind) for name, kind in new.fields)
-    return DataType(new.name, fields)
+def _evolved(old: pa.DataType, new: DataType) -> pa.DataType:
+    """Return the Arrow type of `new`, with the comments and constraints that its fields have in `old`."""
+    if (present := column_type(old)) == new or present.name != new.name or not new.fields:
+        return old if present == new else arrow_type(new)
+    known = fields_of(arrow_type(new)) | fields_of(old)
+    return with_fields(old, [known[name].with_type(_evolved(known[name].type, kind)) for name, kind in new.fields])
+
+
+def _partition_values(transform: str, column: str, values: pa.Array) -> pa.Array:
+    """Return the partition of each value. A period is in UTC, and null outside the years 1 to 9999."""
+    if pa.types.is_temporal(values.type):
+        day = pa.types.is_date(values.type)
+        numbers, unit = values.view(pa.int32() if day else pa.int64()), 86_400_000_000 if day else 1
+        outside = pc.or_(
+            pc.less(numbers, YEARS_1_TO_9999.start // unit), pc.greater_equal(numbers, YEARS_1_TO_9999.stop // unit)
+        )
+        if transform != IDENTITY:
+            times = pc.if_else(outside, None, values).cast(pa.timestamp("us"))
+            periods = pc.floor_temporal(times, unit="hour").dictionary_encode()
+            return pc.strftime(periods.dictionary, _PERIODS[transform]).take(periods.indices)
+    else:
+        outside = pc.equal(values.cast(pa.string()), "")
+    if outside.true_count:
+        raise OptionError(
+            f"Delta cannot have empty text or an infinite date in {column}; choose another --partition-by"
+        )
+    return values
+
+
+def _as_texts(values: Mapping[str, Any]) -> dict[str, str | None]:
+    texts = {name: json.dumps(each) if isinstance(each, bool) else str(each) for name, each in values.items()}
+    return {name: None if values[name] is None else text for name, text in texts.items()}
+
+
+def _seconds(interval: str) -> float:
+    """Parse an interval such as `interval 2 days`. One that is not understood lasts for centuries."""
+    parts = re.findall(r"(\d+(?:\.\d+)?)\s*([a-z]+?)s?\b", interval.lower())
+    return sum(float(count) * _SECONDS.get(unit, 1e10) for count, unit in parts) if parts else 1e10
 
 
 def _storage_options(place: Location) -> dict[str, str]:

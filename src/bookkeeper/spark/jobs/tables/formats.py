@@ -1,19 +1,26 @@
-"""The interface of a table format: a list of Parquet files with a schema, which changes by atomic commits."""
+"""The interface of a table format: Parquet files with a schema and deleted rows, which change by atomic commits."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import pyarrow as pa
+from pyroaring import BitMap64
 
 from ....errors import BookKeeperError
 from ....streams.internal import DataType
-from .layout import TableFile
+from .columns import Path
+from .plan import PartitionBy
+from .storage import Storage
 
 VERSION_KEY = "bookkeeper.to-table"
 """The name under which a table stores the job's version: Delta's application id, and Iceberg's property."""
+STATE_KEY = "bookkeeper.to-table.state"
+"""The name under which a commit has the job's state."""
 
 
 class CommitConflictError(BookKeeperError):
@@ -21,14 +28,53 @@ class CommitConflictError(BookKeeperError):
 
 
 @dataclass(frozen=True)
+class DataFile:
+    """A Parquet file with rows of the table."""
+
+    path: str
+    size: int = field(compare=False)
+    partition: tuple[Any, ...] = field(default=(), compare=False)
+    deletions: Callable[[Storage], BitMap64] | None = field(default=None, compare=False)
+    """Reads the numbers of the rows that are marked as deleted."""
+    constants: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """The partition values, which other programs do not store in the file."""
+
+    def deleted(self, storage: Storage) -> BitMap64:
+        return BitMap64() if self.deletions is None else self.deletions(storage)
+
+
+class FileLayout(NamedTuple):
+    """How the data files of a commit are written."""
+
+    schema: pa.Schema
+    partitions: Sequence[tuple[Path, Callable[[pa.Array], pa.Array]]] = ()
+    """For each partition value, its column and the function that computes it."""
+    replaces_all: bool = False
+    """Whether the present files do not fit the new columns or partitions."""
+
+
+class Checkpoint(NamedTuple):
+    """The job's last commit that a table's present rows include."""
+
+    version: int = 0
+    state: str | None = None
+    """None if only the state's file has it."""
+    columns_state: str | None = None
+    """The state that describes the columns, if a rollback has not restored those."""
+
+
+@dataclass(frozen=True)
 class Commit:
-    """One atomic change of a table."""
+    """One atomic change of a table, with the columns and partitions of the last `prepare`."""
 
     version: int
-    row: DataType
-    """The table's columns afterwards. If one has changed its type, all files are replaced."""
-    added: Sequence[TableFile]
-    removed: Sequence[TableFile]
+    state: str
+    interim_state: str
+    """The state of the old rows with the new columns, for a format that adds those first."""
+    added: Sequence[DataFile] = ()
+    removed: Sequence[DataFile] = ()
+    marked: Mapping[DataFile, BitMap64] = field(default_factory=dict)
+    """All deleted rows of each file that gets more."""
     changes_data: bool = True
     """False if the added files have the same rows as the removed ones."""
 
@@ -36,12 +82,19 @@ class Commit:
 class TableFormat(ABC):
     """A table, as of the last `load`. Only metadata is read and written here."""
 
-    location: str
-    """The table's folder."""
+    name: str
+    storage: Storage
     row: DataType
-    files: list[TableFile]
-    version: int | None
-    """The version of the job's last commit, if it has made one."""
+    schema: pa.Schema
+    """The columns with their field ids, if the format has those."""
+    version: int
+    """The version of the job's last commit, even if that was rolled back, or 0."""
+    retention: float
+    """The seconds for which a replaced version stays readable."""
+    deletes_files = True
+    """Whether the owner allows that versions expire and files are deleted."""
+    marks_rows = True
+    """Whether `Commit.marked` is allowed."""
 
     @abstractmethod
     def load(self, initial: DataType) -> None:
@@ -51,13 +104,47 @@ class TableFormat(ABC):
         """
 
     @abstractmethod
-    def file_schema(self, row: DataType) -> pa.Schema:
-        """Return the schema for the data files of the next commit, which has these columns."""
+    def checkpoint(self) -> Checkpoint:
+        """Find the job's state. Raises `JobError` if a rollback has made it unknown."""
+
+    @abstractmethod
+    def files(self) -> list[DataFile]: ...
+
+    def file_count(self) -> int:
+        return len(self.files())
+
+    def moved_columns(self) -> dict[Path, str | None]:
+        """Return the value of `Naming.moved`."""
+        return {}
+
+    def never_empty(self, partitions: Sequence[PartitionBy] | None) -> list[str]:  # noqa: ARG002
+        """Return the columns that cannot hold empty text, with these partitions or the present ones."""
+        return []
+
+    @abstractmethod
+    def set_retention(self, seconds: float, *, replace: bool) -> None:
+        """Store the retention in the table's properties. Without `replace`, a value of the owner stays."""
+
+    def allow_marks(self) -> None:  # noqa: B027
+        """Enable the features that `Commit.marked` needs."""
+
+    @abstractmethod
+    def prepare(
+        self, row: DataType, partitions: Sequence[PartitionBy] | None, renamed: Mapping[str, str]
+    ) -> FileLayout:
+        """Set the columns of the next commit, and any new partitions. `renamed` has new names of top-level columns.
+
+        Raises `OptionError` if the owner's settings do not allow them.
+        """
 
     @abstractmethod
     def commit(self, commit: Commit) -> None:
         """Change the table durably. Raises `CommitConflictError` if it has changed since it was loaded."""
 
-    def clean(self) -> set[str]:
-        """Delete expired metadata. Returns the paths of the data files that the user has pinned, as by a tag."""
-        return set()
+    @abstractmethod
+    def expiring(self) -> AbstractContextManager[set[str]]:
+        """Expire old versions, and yield the files that may have become unused."""
+
+    @abstractmethod
+    def retained(self) -> Iterator[str]:
+        """Yield every file that a retained version names."""

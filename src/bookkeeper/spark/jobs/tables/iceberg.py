@@ -1,324 +1,296 @@
-"""Commits to an Iceberg table with `pyiceberg`, through a catalog or in a plain folder.
-
-Each snapshot lists all its files in one manifest, so manifests never pile up. In a folder, the layout is that of
-Iceberg's Hadoop tables: the commit is the exclusive creation of `metadata/vN.metadata.json`.
-"""
+"""Commits to an Iceberg table with `pyiceberg`, through a catalog or in a plain folder."""
 
 from __future__ import annotations
 
-import itertools
-import os
-import re
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
-from pyarrow import fs
-from pyiceberg import exceptions, types
-from pyiceberg.catalog import load_catalog
-from pyiceberg.io import FileIO
-from pyiceberg.io.pyarrow import PyArrowFileIO, parquet_file_to_data_file, schema_to_pyarrow
-from pyiceberg.manifest import ManifestContent, ManifestEntry, ManifestEntryStatus, write_manifest, write_manifest_list
-from pyiceberg.partitioning import UNPARTITIONED_PARTITION_SPEC
-from pyiceberg.schema import Schema
-from pyiceberg.table import update
-from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil, new_table_metadata
-from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
-from pyiceberg.table.snapshots import Operation, Snapshot, Summary
-from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
+import pyarrow.parquet as pq
+from pyiceberg import exceptions, manifest
+from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.io.pyarrow import (
+    compute_statistics_plan,
+    data_file_statistics_from_parquet_metadata,
+    parquet_path_to_id_mapping,
+)
+from pyiceberg.table import TableProperties, Transaction, update
+from pyiceberg.table.delete_file_index import DeleteFileIndex
+from pyiceberg.table.refs import MAIN_BRANCH
+from pyiceberg.table.snapshots import Snapshot, ancestors_of
+from pyiceberg.table.update.snapshot import ExpireSnapshots
+from pyiceberg.transforms import parse_transform
+from pyiceberg.typedef import Record
 
 from ....streams.internal import DataType
 from ...errors import JobError, OptionError
-from ...files import locate, make_durable, open_files, publish, sync_file, sync_name
-from .columns import column_type
-from .formats import VERSION_KEY, Commit, CommitConflictError, TableFormat
-from .layout import TableFile, new_name, version_of
+from .columns import Path, column_type
+from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, CommitConflictError, DataFile, FileLayout, TableFormat
+from .iceberg_folder import FolderCatalog
+from .iceberg_schemas import arrow_schema, evolve, fields_by_path, iceberg_schema, moved_columns
+from .iceberg_snapshots import RowDelta, expired_snapshots, read_deletes, write_deletes
+from .plan import IDENTITY, PartitionBy
+from .storage import Storage
 
-KEPT_METADATA_FILES = 10
-_PROPERTIES = {
-    "write.metadata.previous-versions-max": str(KEPT_METADATA_FILES),
-    "write.metadata.delete-after-commit.enabled": "true",
-}
-_SCALARS: dict[str, Any] = {
-    "boolean": types.BooleanType, "int": types.IntegerType, "bigint": types.LongType, "float": types.FloatType,
-    "double": types.DoubleType, "string": types.StringType, "binary": types.BinaryType, "date": types.DateType,
-    "timestamp": types.TimestamptzType, "timestamp_ntz": types.TimestampType,
-}  # fmt: skip
+SEQUENCE_KEY = f"{VERSION_KEY}.sequence"
+"""The property with the sequence number of the job's last snapshot."""
+_MAX_AGE = TableProperties.MAX_SNAPSHOT_AGE_MS
+_PROPERTIES = {"write.metadata.previous-versions-max": "10", "write.metadata.delete-after-commit.enabled": "true"}
 
 
 class IcebergFormat(TableFormat):
-    """An Iceberg table of format version 2. The job's version is in the summary of its snapshots, and a property."""
+    """An Iceberg table of format version 2.
 
-    def __init__(self, table: str, catalog: str | None, history: float) -> None:
-        self._store = _Folder(table) if catalog is None else _Catalog(catalog, table)
-        self._history_ms = history * 1000
-        self._entries: dict[str, ManifestEntry] = {}
+    The job's version and state are in the summary of its snapshots. The last ones are also properties, which remain
+    when those snapshots expire.
+    """
+
+    def __init__(self, table: str, catalog: str | None) -> None:
+        self.name, self._catalog = table, FolderCatalog(table) if catalog is None else _catalog(catalog, table)
+        self.storage = Storage("")
+        self._lists: dict[str, list[manifest.ManifestFile]] = {}
+        self._read: dict[str, list[manifest.ManifestEntry]] = {}
+        self._named: dict[str, list[str]] = {}
+        """Manifests never change, so these cache their lists, the current entries and the retained paths."""
 
     def load(self, initial: DataType) -> None:
-        metadata, self._io = self._store.load(Schema(*_iceberg_type(initial, None, itertools.count(1)).fields))
-        self._metadata, self.location = metadata, metadata.location.rstrip("/")
-        if metadata.format_version != 2 or not metadata.spec().is_unpartitioned():
-            raise OptionError(f"the table {self.location} must have format version 2 and no partitions")
-        self.row = column_type(pa.struct(schema_to_pyarrow(metadata.schema())))
-        self.version = int(found) if (found := metadata.properties.get(VERSION_KEY)) else None
-        self._entries = dict(self._live_entries(metadata.current_snapshot()))
-        self.files = [TableFile(path, each.data_file.file_size_in_bytes) for path, each in self._entries.items()]
-
-    def _live_entries(self, snapshot: Snapshot | None) -> Iterator[tuple[str, ManifestEntry]]:
-        for manifest in snapshot.manifests(self._io) if snapshot else ():
-            for entry in manifest.fetch_manifest_entry(self._io):
-                path = entry.data_file.file_path
-                if manifest.content != ManifestContent.DATA or not path.startswith(f"{self.location}/"):
-                    raise OptionError(f"the job does not support delete files or files outside the table: {path}")
-                yield path.removeprefix(f"{self.location}/"), entry
-
-    def _schema(self, row: DataType) -> Schema:
-        metadata = self._metadata
-        struct = _iceberg_type(row, metadata.schema().as_struct(), itertools.count(metadata.last_column_id + 1))
-        return Schema(*struct.fields, schema_id=max(each.schema_id for each in metadata.schemas) + 1)
-
-    def file_schema(self, row: DataType) -> pa.Schema:
-        return _narrow(pa.struct(schema_to_pyarrow(self._schema(row))), top=True)
-
-    def commit(self, commit: Commit) -> None:
-        metadata, updates = self._metadata, list[Any]()
-        if commit.row != self.row:
-            updates += [update.AddSchemaUpdate(schema_=self._schema(commit.row)), update.SetCurrentSchemaUpdate()]
-            metadata = update.update_table_metadata(metadata, tuple(updates))
-        snapshot = self._snapshot(commit, metadata)
-        branch = {"ref-name": MAIN_BRANCH, "type": SnapshotRefType.BRANCH, "snapshot-id": snapshot.snapshot_id}
-        updates += [
-            update.AddSnapshotUpdate(snapshot=snapshot),
-            update.SetSnapshotRefUpdate.model_validate(branch),
-            update.SetPropertiesUpdate(updates={VERSION_KEY: str(commit.version)}),
-        ]
-        if expired := self._expired(snapshot):
-            updates.append(update.RemoveSnapshotsUpdate(snapshot_ids=expired))
-        self._store.commit(self._metadata, tuple(updates))
-
-    def _snapshot(self, commit: Commit, metadata: TableMetadata) -> Snapshot:
-        """Write the manifest and manifest list of a commit, and return its snapshot."""
-        number, parent = metadata.new_snapshot_id(), metadata.current_snapshot_id
-        sequence, removed = metadata.next_sequence_number(), {file.path for file in commit.removed}
-        paths = [f"metadata/{new_name(commit.version)}.avro" for _ in range(2)]
-        manifest, listing = (self._io.new_output(f"{self.location}/{path}") for path in paths)
-        added = [parquet_file_to_data_file(self._io, metadata, f"{self.location}/{each.path}") for each in commit.added]
-        manifests = []
-        if added or self._entries:
-            with write_manifest(2, metadata.spec(), metadata.schema(), manifest, number, "deflate") as writer:
-                for file in added:
-                    writer.add(ManifestEntry.from_args(status=ManifestEntryStatus.ADDED, data_file=file))
-                for path, entry in self._entries.items():
-                    (writer.delete if path in removed else writer.existing)(entry)
-            manifests.append(writer.to_manifest_file())
-        with write_manifest_list(2, listing, number, parent, sequence, "deflate") as list_writer:
-            list_writer.add_manifests(manifests)
-        files, root = open_files(self.location)
-        for path in paths[not manifests :]:
-            make_durable(files, f"{root}/{path}")
-        live = [*added, *(entry.data_file for path, entry in self._entries.items() if path not in removed)]
-        return Snapshot(
-            snapshot_id=number,
-            parent_snapshot_id=parent,
-            sequence_number=sequence,
-            manifest_list=listing.location,
-            summary=_summary(commit, added, live),
-            schema_id=metadata.current_schema_id,
-        )
-
-    def _expired(self, new: Snapshot) -> list[int]:
-        """List the snapshots that have no name and were replaced longer ago than the history lasts."""
-        named = {ref.snapshot_id for ref in self._metadata.refs.values()}
-        ordered = sorted(self._metadata.snapshots, key=lambda each: each.sequence_number or 0)
-        return [
-            old.snapshot_id
-            for old, successor in itertools.pairwise([*ordered, new])
-            if old.snapshot_id not in named and successor.timestamp_ms < time.time() * 1000 - self._history_ms
-        ]
-
-    def clean(self) -> set[str]:
-        metadata, (files, root) = self._metadata, open_files(self.location)
-        used = {snapshot.manifest_list for snapshot in metadata.snapshots}
-        used |= {each.manifest_path for snapshot in metadata.snapshots for each in snapshot.manifests(self._io)}
-        names = {path.rpartition("/")[2] for path in used}
-        for file in files.get_file_info(fs.FileSelector(f"{root}/metadata")):
-            version = version_of(file.base_name)
-            if version is not None and version <= (self.version or 0) and file.base_name not in names:
-                files.delete_file(file.path)
-        pinned = [
-            metadata.snapshot_by_id(ref.snapshot_id) for name, ref in metadata.refs.items() if name != MAIN_BRANCH
-        ]
-        return {path for snapshot in pinned for path, _ in self._live_entries(snapshot)}
-
-
-def _summary(commit: Commit, added: Sequence[Any], live: Sequence[Any]) -> Summary:
-    operation = Operation.OVERWRITE if commit.removed else Operation.APPEND
-    counts = {
-        "added-data-files": len(added),
-        "added-records": sum(file.record_count for file in added),
-        "deleted-data-files": len(commit.removed),
-        "total-data-files": len(live),
-        "total-records": sum(file.record_count for file in live),
-        "total-files-size": sum(file.file_size_in_bytes for file in live),
-        **dict.fromkeys(("total-delete-files", "total-position-deletes", "total-equality-deletes"), 0),
-        VERSION_KEY: commit.version,
-    }
-    return Summary(operation if commit.changes_data else Operation.REPLACE, **{k: str(v) for k, v in counts.items()})
-
-
-def _iceberg_type(kind: DataType, old: Any, ids: Iterator[int]) -> Any:
-    """Convert a column type, keeping the field ids of the type `old`. New fields take theirs from `ids`."""
-    if kind.name == "struct":
-        known = {field.name: field for field in old.fields} if old else {}
-        return types.StructType(*(_field(name, child, known.get(name), ids) for name, child in kind.fields))
-    if kind.name == "array":
-        element = _field(*kind.fields[0], old and old.element_field, ids)
-        return types.ListType(element.field_id, element.field_type, False)
-    if kind.name == "map":
-        key = _field(*kind.fields[0], old and old.key_field, ids)
-        value = _field(*kind.fields[1], old and old.value_field, ids)
-        return types.MapType(key.field_id, key.field_type, value.field_id, value.field_type, False)
-    return types.DecimalType(kind.precision, kind.scale) if kind.name == "decimal" else _SCALARS[kind.name]()
-
-
-def _field(name: str, kind: DataType, old: Any, ids: Iterator[int]) -> types.NestedField:
-    """Convert a field. A changed type makes it a new field, since Iceberg allows only a few promotions."""
-    converted = _iceberg_type(kind, old.field_type if old is not None else None, ids)
-    if old is None or (not kind.fields and converted != old.field_type):
-        return types.NestedField(next(ids), name, converted, required=False)
-    return types.NestedField(old.field_id, name, converted, required=False, doc=old.doc)
-
-
-def _narrow(kind: pa.DataType, *, top: bool = False) -> Any:
-    """Replace Arrow's large types by those that tasks use, and keep the field ids."""
-
-    def field(old: pa.Field) -> pa.Field:
-        return old.with_type(_narrow(old.type))
-
-    if pa.types.is_struct(kind):
-        return (pa.schema if top else pa.struct)(list(map(field, kind)))
-    if pa.types.is_map(kind):
-        return pa.map_(field(kind.key_field), field(kind.item_field))
-    if pa.types.is_large_list(kind) or pa.types.is_list(kind):
-        return pa.list_(field(kind.value_field))
-    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)
-
-
-class _Folder:
-    """The metadata files of a table without a catalog."""
-
-    def __init__(self, location: str) -> None:
-        if not (place := locate(location)).is_local:
-            raise OptionError(
-                f"an Iceberg table at {place.name} needs a catalog, because only that makes commits atomic"
-            )
-        if re.search("[#?]", place.name):
-            raise OptionError(f"the path of an Iceberg table must not contain # or ?: {place.name}")
-        self._root, self._number = Path(place.name), 0
-        self._files = fs.LocalFileSystem()
-
-    def _path(self, number: int) -> Path:
-        return self._root / "metadata" / f"v{number}.metadata.json"
-
-    def _numbers(self) -> list[int]:
-        names = (re.fullmatch(r"v(\d+)\.metadata\.json", name) for name in os.listdir(self._root / "metadata"))
-        return sorted(int(found[1]) for found in names if found)
-
-    def load(self, initial: Schema) -> tuple[TableMetadata, FileIO]:
-        (self._root / "metadata").mkdir(parents=True, exist_ok=True)
-        if not self._numbers():
-            if any((self._root / "metadata").glob("*.metadata.json")):
-                raise OptionError(f"the table {self._root} belongs to a catalog; name that, and the table in it")
-            unpartitioned = UNPARTITIONED_PARTITION_SPEC, UNSORTED_SORT_ORDER
-            self._write(new_table_metadata(initial, *unpartitioned, str(self._root), dict(_PROPERTIES)))
-        self._number = self._numbers()[-1]
-        metadata = TableMetadataUtil.parse_raw(self._path(self._number).read_text())
-        if not (os.path.exists(stored := locate(metadata.location).name) and self._root.samefile(stored)):
-            raise OptionError(f"the table was created at {stored}, and Iceberg tables cannot be moved or copied")
-        self._write_hint()
-        return metadata, PyArrowFileIO()
-
-    def commit(self, base: TableMetadata, updates: tuple[Any, ...]) -> None:
-        self._write(update.update_table_metadata(base, updates, metadata_location=str(self._path(self._number))))
-        self._write_hint()
-        for number in self._numbers()[: -KEPT_METADATA_FILES - 1]:
-            self._path(number).unlink(missing_ok=True)
-
-    def _temporary(self, text: str) -> Path:
-        path = self._root / "metadata" / f"{new_name(time.time_ns() // 1000)}.tmp"
-        path.write_text(text)
-        sync_file(self._files, str(path))
-        return path
-
-    def _write(self, metadata: TableMetadata) -> None:
-        temporary, path = self._temporary(metadata.model_dump_json(exclude_none=True)), self._path(self._number + 1)
-        try:
-            if max(self._numbers(), default=0) != self._number:  # the next number may be free again by now
-                raise FileExistsError
-            os.link(temporary, path)
-        except FileExistsError:
-            raise CommitConflictError(f"another writer has changed the table {self._root}") from None
-        finally:
-            temporary.unlink(missing_ok=True)
-        sync_name(self._files, str(path))
-        self._number += 1
-
-    def _write_hint(self) -> None:
-        """Point readers to the current metadata file. A crash may have left the hint behind."""
-        hint = self._root / "metadata" / "version-hint.text"
-        if not hint.exists() or hint.read_text() != str(self._number):
-            publish(self._files, str(self._temporary(str(self._number))), str(hint))
-
-
-class _Catalog:
-    """A table in a catalog that PyIceberg's configuration names."""
-
-    def __init__(self, catalog: str, name: str) -> None:
-        if "." not in name or "/" in name:
-            raise OptionError(f"name the table in the catalog {catalog} as NAMESPACE.TABLE, not {name}")
-        try:
-            self._catalog, self._name = load_catalog(catalog), name
-        except (ValueError, exceptions.NotInstalledError) as error:
-            raise OptionError(f"cannot load the catalog {catalog}: {error}") from None
-
-    def load(self, initial: Schema) -> tuple[TableMetadata, FileIO]:
         with self._translated():
             try:
-                self._table = self._catalog.load_table(self._name)
+                self._table = self._catalog.load_table(self.name)
             except (exceptions.NoSuchTableError, exceptions.NoSuchNamespaceError):
                 with suppress(exceptions.NamespaceAlreadyExistsError):
-                    self._catalog.create_namespace(self._name.rpartition(".")[0])
-                self._table = self._catalog.create_table(self._name, initial, properties=dict(_PROPERTIES))
-        return self._table.metadata, self._table.io
+                    self._catalog.create_namespace(self.name.rpartition(".")[0])
+                self._table = self._catalog.create_table(
+                    self.name, iceberg_schema(initial), properties=dict(_PROPERTIES)
+                )
+        metadata, given = self._table.metadata, self._table.io.properties.items()
+        if metadata.format_version != 2:
+            raise OptionError(
+                f"the table {self.name} has format version {metadata.format_version}, not 2; use a new table"
+            )
+        settings = {key: each for key, each in given if isinstance(each, str | int) and not key.startswith(VERSION_KEY)}
+        if (self.storage.location, self.storage.properties) != (location := metadata.location.rstrip("/"), settings):
+            self.storage = Storage(location, settings)
+        self.schema = arrow_schema(metadata.schema())
+        self.row, self.version = column_type(pa.struct(self.schema)), int(metadata.properties.get(VERSION_KEY, 0))
+        self.retention = int(metadata.properties.get(_MAX_AGE, TableProperties.MAX_SNAPSHOT_AGE_MS_DEFAULT)) / 1000
+        self.deletes_files = metadata.properties.get("gc.enabled", "").lower() != "false"
+        self._listed: dict[DataFile, tuple[manifest.DataFile, set[manifest.DataFile]]] | None = None
 
-    def commit(self, base: TableMetadata, updates: tuple[Any, ...]) -> None:
-        requirements = (
-            update.AssertTableUUID(uuid=base.table_uuid),
+    def checkpoint(self) -> Checkpoint:
+        metadata, sequence = self._table.metadata, 0
+        last = metadata.properties.get(STATE_KEY)
+        for each in ancestors_of(metadata.current_snapshot(), metadata):
+            sequence = each.sequence_number or 0
+            if each.summary is not None and (version := int(each.summary[VERSION_KEY] or 0)):
+                if version == self.version or self._is_readable(each):
+                    return Checkpoint(version, each.summary[STATE_KEY], last)
+                break
+        else:
+            if sequence >= int(metadata.properties.get(SEQUENCE_KEY, 0)):
+                return Checkpoint(self.version, last)
+        raise JobError(
+            f"the table {self.name} was rolled back to before a change of a column's type, or before the job's oldest "
+            "snapshot; make a later snapshot current with set_current_snapshot, or use a new table"
+        )
+
+    def _is_readable(self, snapshot: Snapshot) -> bool:
+        """Return whether no column of a snapshot was replaced since. A rollback does not restore the schema."""
+        now = dict(fields_by_path(self._table.schema()))
+        then = dict(fields_by_path(self._table.schemas().get(snapshot.schema_id or 0)))
+        return all(now[path].field_id == field.field_id for path, field in then.items() if path in now)
+
+    def moved_columns(self) -> dict[Path, str | None]:
+        return moved_columns(self._table.metadata)
+
+    def _manifests(self, snapshots: Iterable[Snapshot | None]) -> dict[str, manifest.ManifestFile]:
+        found = {}
+        for snapshot in filter(None, snapshots):
+            if snapshot.manifest_list not in self._lists:
+                self._lists[snapshot.manifest_list] = snapshot.manifests(self._table.io)
+            found |= {each.manifest_path: each for each in self._lists[snapshot.manifest_list]}
+        return found
+
+    def _entries(self, source: manifest.ManifestFile) -> list[manifest.ManifestEntry]:
+        if source.manifest_path not in self._read:
+            self._read[source.manifest_path] = source.fetch_manifest_entry(self._table.io)
+        return self._read[source.manifest_path]
+
+    def files(self) -> list[DataFile]:
+        return list(self._scan())
+
+    def file_count(self) -> int:
+        data = [each for each in self._manifests([self._table.current_snapshot()]).values() if not each.content]
+        return sum((each.added_files_count or 0) + (each.existing_files_count or 0) for each in data)
+
+    def _scan(self) -> dict[DataFile, tuple[manifest.DataFile, set[manifest.DataFile]]]:
+        """Return each file's entry, and the delete files that apply to it."""
+        if self._listed is not None:
+            return self._listed
+        manifests, self._deletes = self._manifests([self._table.current_snapshot()]), DeleteFileIndex()
+        found: dict[DataFile, tuple[manifest.DataFile, set[manifest.DataFile]]] = {}
+        entries = [entry for each in manifests.values() for entry in self._entries(each)]
+        self._read = {path: self._read[path] for path in manifests}
+        for entry in sorted(entries, key=lambda each: -each.data_file.content):
+            file = entry.data_file
+            if (
+                file.content == manifest.DataFileContent.EQUALITY_DELETES
+                or file.file_format != manifest.FileFormat.PARQUET
+            ):
+                raise OptionError(
+                    f"the job reads only Parquet without equality deletes, not {file.file_path}; run rewrite_data_files"
+                )
+            if file.content == manifest.DataFileContent.POSITION_DELETES:
+                self._deletes.add_delete_file(entry, file.partition)
+                continue
+            deletes = self._deletes.for_data_file(entry.sequence_number or 0, file, file.partition)
+            paths = [self.storage.relative(each.file_path) for each in deletes]
+            reader = partial(read_deletes, paths, file.file_path) if paths else None
+            partition = (file.spec_id, *(file.partition[at] for at in range(len(file.partition))))
+            found[DataFile(self.storage.relative(file.file_path), file.file_size_in_bytes, partition, reader)] = (
+                file,
+                deletes,
+            )
+        self._listed = found
+        return found
+
+    def set_retention(self, seconds: float, *, replace: bool) -> None:
+        if replace or _MAX_AGE not in self._table.properties:
+            with self._translated(), self._table.transaction() as change:
+                change.set_properties({_MAX_AGE: str(max(1, round(seconds * 1000)))})
+
+    def _transaction(self) -> Transaction:
+        """Start a transaction that fails if the table's rows, columns or partitions change meanwhile."""
+        base = self._table.metadata
+        change = self._table.transaction()
+        change._requirements = (
             update.AssertRefSnapshotId(ref=MAIN_BRANCH, snapshot_id=base.current_snapshot_id),
             update.AssertCurrentSchemaId(current_schema_id=base.current_schema_id),
+            update.AssertDefaultSpecId(default_spec_id=base.default_spec_id),
         )
+        return change
+
+    def prepare(
+        self, row: DataType, partitions: Sequence[PartitionBy] | None, renamed: Mapping[str, str]
+    ) -> FileLayout:
+        change = self._change = self._transaction()
+        try:
+            for old, new in renamed.items():
+                change.update_schema().rename_column(old, new).commit()
+            replaces = row != self.row and evolve(change, row)
+            if partitions is not None:
+                _partition(change, partitions)
+        except (ValueError, exceptions.ValidationError) as error:
+            raise OptionError(f"cannot change the columns or partitions of {self.name}: {error}") from None
+        self._next = change.table_metadata
+        sources = {each.field_id: (path, each.field_type) for path, each in fields_by_path(self._next.schema())}
+        fields = [(*sources[each.source_id], str(each.transform)) for each in self._next.spec().fields]
+        transforms = [(path, partial(_partition_values, transform, kind)) for path, kind, transform in fields]
+        return FileLayout(arrow_schema(self._next.schema()), transforms, replaces)
+
+    def commit(self, commit: Commit) -> None:
+        snapshot = RowDelta(self._change, commit, self.storage, self._entries)
+        for file in commit.added:
+            snapshot.append_data_file(self._described(file))
+        for file, rows in commit.marked.items():
+            snapshot.append_data_file(write_deletes(self.storage, commit.version, self._scan()[file][0], rows))
+        if changed := {*commit.removed, *commit.marked}:
+            needed = {each for file, (_, deletes) in self._scan().items() if file not in changed for each in deletes}
+            for each in {
+                *self._deletes.referenced_delete_files(),
+                *(self._scan()[file][0] for file in commit.removed),
+            } - needed:
+                snapshot.delete_data_file(each)
+        last = {VERSION_KEY: commit.version, STATE_KEY: commit.state, SEQUENCE_KEY: self._next.next_sequence_number()}
         with self._translated():
-            new = self._catalog.commit_table(self._table, requirements, updates).metadata
-        kept = {each.metadata_file for each in new.metadata_log}
-        if new.properties.get("write.metadata.delete-after-commit.enabled") == "true":
-            for path in {each.metadata_file for each in base.metadata_log} - kept:
-                with suppress(FileNotFoundError):  # some catalogs delete it themselves
-                    self._table.io.delete(path)
+            snapshot.commit()
+            self._change.set_properties({key: str(value) for key, value in last.items()}).commit_transaction()
+
+    def _described(self, file: DataFile) -> manifest.DataFile:
+        with self.storage.open(file.path) as source:
+            footer, schema = pq.read_metadata(source), self._next.schema()
+        statistics: dict[str, Any] = {"record_count": footer.num_rows}
+        with suppress(OverflowError, ValueError):  # a date that Python cannot represent
+            plan, ids = compute_statistics_plan(schema, self._next.properties), parquet_path_to_id_mapping(schema)
+            statistics = data_file_statistics_from_parquet_metadata(footer, plan, ids).to_serialized_dict()
+        found = manifest.DataFile.from_args(
+            content=manifest.DataFileContent.DATA, file_path=f"{self.storage.location}/{file.path}",
+            file_format=manifest.FileFormat.PARQUET, partition=Record(*file.partition), file_size_in_bytes=file.size,
+            **statistics,
+        )  # fmt: skip
+        found.spec_id = self._next.default_spec_id
+        return found
+
+    @contextmanager
+    def expiring(self) -> Iterator[set[str]]:
+        old, unused = self._table.metadata, set[str]()
+        if expired := expired_snapshots(old, time.time() * 1000, self.retention * 1000):
+            manifests = self._manifests(gone := [each for each in old.snapshots if each.snapshot_id in expired])
+            with self._translated(), self._transaction() as change:
+                ExpireSnapshots(change).by_ids(expired).commit()
+            for path in manifests.keys() - self._manifests(self._table.snapshots()).keys():
+                unused |= {path, *(each.data_file.file_path for each in self._entries(manifests[path]))}
+            self.storage.delete(self.storage.relative(each.manifest_list) for each in gone)
+        yield set(map(self.storage.relative, unused))
+        lists = {each.manifest_list for each in self._table.snapshots()}
+        self._lists = {path: found for path, found in self._lists.items() if path in lists}
+
+    def retained(self) -> Iterator[str]:
+        snapshots = self._table.snapshots()
+        yield from (self.storage.relative(each.manifest_list) for each in snapshots)
+        known, self._named = self._named, {}
+        for path, each in self._manifests(snapshots).items():
+            if path not in known:
+                entries = self._read.get(path) or each.fetch_manifest_entry(self._table.io)
+                known[path] = [path, *(sys.intern(entry.data_file.file_path) for entry in entries)]
+            yield from map(self.storage.relative, self._named.setdefault(path, known[path]))
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
         try:
             yield
         except (exceptions.CommitFailedException, exceptions.TableAlreadyExistsError) as error:
-            raise CommitConflictError(f"cannot commit to {self._name}: {error}") from error
+            raise CommitConflictError(f"cannot commit to {self.name}: {error}") from error
         except (
             exceptions.CommitStateUnknownException,
             exceptions.ServerError,
             exceptions.ServiceUnavailableError,
         ) as error:
-            raise ConnectionError(f"the catalog of {self._name} has failed: {error}") from error
+            raise ConnectionError(f"the catalog of {self.name} has failed: {error}") from error
         except exceptions.RESTError as error:
-            raise JobError(f"table {self._name}: {error}") from error
+            raise JobError(f"table {self.name}: {error}") from error
+
+
+def _catalog(catalog: str, table: str) -> Catalog:
+    if "." not in table or "/" in table:
+        raise OptionError(f"name the table in the catalog {catalog} as NAMESPACE.TABLE, not {table}")
+    try:
+        return load_catalog(catalog)
+    except (ValueError, exceptions.NotInstalledError, exceptions.RESTError) as error:
+        raise OptionError(f"cannot load the catalog {catalog}: {error}") from None
+
+
+def _partition(change: Transaction, wanted: Sequence[PartitionBy]) -> None:
+    """Partition new files in this way. The present ones keep their partitions."""
+    schema, fields = change.table_metadata.schema(), change.table_metadata.spec().fields
+    present = {(str(each.transform), schema.find_column_name(each.source_id)): each.name for each in fields}
+    if present.keys() != set(wanted):
+        with change.update_spec() as spec:
+            for key in present.keys() - wanted:
+                spec.remove_field(present[key])
+            for transform, column in (each for each in wanted if each not in present):
+                spec.add_field(
+                    column, transform, column if transform == IDENTITY else f"_{column.lstrip('_')}_{transform}"
+                )
+
+
+def _partition_values(transform: str, source: Any, values: pa.Array) -> pa.Array:
+    """Return the partition of each value, as manifests store it."""
+    found = parse_transform(transform).pyarrow_transform(source)(values)
+    if pa.types.is_temporal(found.type):
+        return found.view(pa.int32() if pa.types.is_date(found.type) else pa.int64())
+    return found

@@ -1,38 +1,33 @@
-"""Runs the job that writes a table: the loop over batches, retries, and progress.
-
-Each step starts from the state in the table, so a retry is the same as a restart, and needs no special handling.
-"""
+"""Runs the job that writes tables: the loop over topics and batches, retries, and progress."""
 
 from __future__ import annotations
 
-import hashlib
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from pyarrow import fs
 from pyspark.sql import SparkSession
 
+from .... import Namespace, SchemaError
 from ....errors import BookieRequestError, BookKeeperError
-from ....streams.internal import DataType, arrow_type, struct_of
+from ....streams.internal import DataType, TopicNotFoundError, Topics, arrow_type, parse_columns
 from ...errors import JobError, OptionError, ReplicasUnavailableError, StreamLossError, is_outage
-from ...files import locate, reach
-from ...session import namespace_session
-from ...streaming.offsets import Offset
+from ...session import Connected, namespace_session
+from ...streaming.subscription import Subscription
 from ...typed import stored_type
 from ..running import dataframe_job, map_tasks, spark_errors
-from .batches import BatchWriter, record_columns
-from .columns import RECORD_COLUMNS, Columns, column_type
-from .decoding import DEAD_LETTER
-from .formats import CommitConflictError, TableFormat
-from .plan import LATEST, TablePlan, TableReport
+from .columns import NO_FIELDS, RECORD_COLUMNS, column_type
+from .formats import CommitConflictError
+from .pipeline import Pipeline
+from .plan import TablePlan, TableReport
 from .registry import Registry, RegistryUnavailableError
-from .source import End, Source, read_options
-from .table import Table
+from .source import Source, read_options
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +40,7 @@ RETRY_ONCE, RETRY_FOLLOWING = 300.0, 86_400.0
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
 SPARK_ATTEMPTS = 5
 """How often tasks are run that fail for an unknown reason, such as a killed worker."""
-CLEANING_SECONDS = 60.0
+_TOTALS = ("records", "dead_letters", "batches", "lag", "files", "unavailable_values")
 
 
 @dataframe_job
@@ -68,7 +63,19 @@ def check_source(plan: TablePlan) -> None:
     if not options.wait_for_streams:
         reads = options.reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
-            Source(connected, options).end()
+            if plan.pattern:
+                _matching_topics(connected, plan)
+            else:
+                Source(connected, options).end(acknowledged=False)
+
+
+def _matching_topics(connected: Connected[Namespace], plan: TablePlan) -> list[str]:
+    topics = Topics(connected.client)
+    names = list(filter(Subscription(pattern=plan.source).has_topic, connected.run(topics.names())))
+    found = sorted(topic.name for topic in connected.run(topics.find(names)))
+    if not (found or plan.follow):
+        raise TopicNotFoundError(f"no topic matches {plan.source}; the pattern must match a whole name")
+    return found
 
 
 class _Job:
@@ -76,133 +83,118 @@ class _Job:
         self, spark: SparkSession | None, plan: TablePlan, on_progress: OnReport | None, stop: threading.Event
     ) -> None:
         self._plan, self._on_progress, self._stop = plan, on_progress, stop
-        self._started, self._next_cleaning = time.monotonic(), 0.0
-        self._report = TableReport()
-        self._end: End | None = None
-        """Where a job that runs once stops."""
+        self._started, self._reads = time.monotonic(), read_options(plan).reads
         self._failing_since: float | None = None
-        self._reads = read_options(plan)
         if plan.registry is not None:
             Registry(plan.registry).close()  # fails now for invalid settings
         with spark_errors():
-            declared = _declared(spark, plan.schema)
-        job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
-        initial = struct_of((*declared.row.fields, *record_columns(plan.mode).fields))
-        self._table = Table(_format(plan, plan.table), initial, record_columns(LATEST), job, plan.history)
-        self._letters = None
-        if plan.dead_letters is not None:
-            if locate(plan.dead_letters).name == locate(plan.table).name:
-                raise OptionError("the dead letters need a table of their own")
-            job = {"source": plan.source, "mode": "dead letters"}
-            self._letters = Table(_format(plan, plan.dead_letters), DEAD_LETTER, DEAD_LETTER, job, plan.history)
-        self._writer = BatchWriter(plan, self._reads, declared, self._table, self._letters, partial(_run_tasks, spark))
+            self._declared, self._run = _declared(spark, plan.schema), partial(_run_tasks, spark)
+        self._pipelines = {} if plan.pattern else {plan.source: self._pipeline(plan)}
+        self._due: dict[str, float] = {}
+        """When each source gets its next step. It is infinite once a single run has finished with it."""
+
+    def _pipeline(self, plan: TablePlan) -> Pipeline:
+        return Pipeline(plan, self._declared, self._run, self._notify, shared=self._plan.pattern)
 
     def run(self) -> TableReport:
-        plan, reads, connected_once = self._plan, self._reads.reads, False
+        with ExitStack() as stack:
+            if self._plan.metrics is not None:
+                from .metrics import serving
+
+                stack.enter_context(serving(self._plan.metrics, self._measurements))
+            self._run_with_retries()
+        return self._report()
+
+    def _run_with_retries(self) -> None:
+        plan, reads, connected_once = self._plan, self._reads, False
         default = RETRY_FOLLOWING if plan.follow else RETRY_ONCE
         timeout = default if plan.retry_timeout is None else plan.retry_timeout
         while True:
             try:
                 with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
                     connected_once = True
-                    self._run_batches(partial(Source, connected, self._reads))
-                break
+                    return self._run_rounds(connected)
             except (BookKeeperError, OSError) as error:
                 self._failing_since = self._failing_since or time.monotonic()
                 waited = time.monotonic() - self._failing_since
                 if not (connected_once and _is_transient(error)) or waited >= timeout:
                     raise
                 log.warning("retrying: %s", error)
+                for pipeline in self._pipelines.values():
+                    pipeline.reset()
                 if self._stop.wait(min(FIRST_PAUSE + waited, LONGEST_PAUSE, timeout - waited)):
-                    break
-        return replace(self._report, seconds=time.monotonic() - self._started)
+                    return None
 
-    def _run_batches(self, open_source: Callable[..., Source]) -> None:
-        if self._end is None:  # also fails for a missing source, before a table is created
-            self._end = open_source().end()
-        for table in filter(None, (self._table, self._letters)):
-            table.load()
-            table.discard_attempts()
-        self._writer.columns()
-        subscriber = self._reads.source_id or self._table.state.subscriber or _subscriber(self._table.format.location)
-        source = open_source(subscriber, None if self._plan.follow else self._end)
-        self._report = replace(self._report, subscriber=subscriber)
+    def _run_rounds(self, connected: Connected[Namespace]) -> None:
         while True:
-            started = time.monotonic()
-            more = self._step(source, subscriber)
+            if self._plan.pattern and (self._plan.follow or not self._due):
+                self._discover(connected)
+            self._round(connected)
             self._failing_since = None
-            if self._stop.is_set() or not (more or self._plan.follow):
-                return self._clean()
-            if time.monotonic() >= self._next_cleaning:
-                self._clean()
-            if not more and self._stop.wait(self._plan.interval - (time.monotonic() - started)):
-                return None
-            self._table.load()
+            pause = min(self._due.values(), default=time.monotonic() + self._plan.interval) - time.monotonic()
+            if pause == math.inf or self._stop.wait(pause):
+                return
 
-    def _step(self, source: Source, subscriber: str) -> bool:
-        """Store the next batch, if there is one. Returns whether another one is ready."""
-        self._writer.finish()
-        stored = self._table.state.offset
-        reached = source.initial_offset() if stored is None else Offset.from_json(stored)
-        source.release(reached)
-        batch = source.next_batch(reached)
-        if batch is not None:
-            source.release(reached.start_for(batch.end))  # subscribes to new partitions
-            self._update(lag=source.lag(reached))
-            result, report, reached = self._writer.store(batch, subscriber), self._report, batch.end
-            self._report = replace(
-                report,
-                records=report.records + result.records,
-                dead_letters=report.dead_letters + result.dead_letters,
-                batches=report.batches + 1,
-                schema_changes=report.schema_changes + result.schema_changes,
-            )
-            source.release(reached)
-            self._writer.finish()
-        self._update(lag=source.lag(reached))
-        return batch is not None and batch.complete_as_of is None
+    def _discover(self, connected: Connected[Namespace]) -> None:
+        for topic in _matching_topics(connected, self._plan):
+            if topic not in self._pipelines:
+                plan = self._plan.for_topic(topic)
+                for other in (each.plan for each in self._pipelines.values()):
+                    if same := {plan.table, plan.dead_letters} & {other.table, other.dead_letters} - {None}:
+                        raise OptionError(
+                            f"the topics {other.source} and {topic} would share {same.pop()}; change the pattern"
+                        )
+                self._pipelines[topic] = self._pipeline(plan)
 
-    def _update(self, *, lag: int) -> None:
-        seconds = time.monotonic() - self._started
-        self._report = replace(self._report, lag=lag, files=len(self._table.format.files), seconds=seconds)
+    def _round(self, connected: Connected[Namespace]) -> None:
+        """Give a step to each source that is due. A failure is raised after the others have had theirs."""
+        started, failures = time.monotonic(), []
+        for name, pipeline in self._pipelines.items():
+            if self._due.setdefault(name, started) > started:
+                continue
+            try:
+                more = pipeline.step(connected)
+                pipeline.clean(now=self._stop.is_set() or not (more or self._plan.follow))
+                self._due[name] = started + (0 if more else self._plan.interval if self._plan.follow else math.inf)
+            except (BookKeeperError, OSError) as error:
+                failures.append(error)
+                if self._plan.pattern:
+                    log.warning("topic %s: %s", name, error)
+            if self._stop.is_set():
+                break
+        if failures:
+            raise min(failures, key=_is_transient)
+
+    def _measurements(self) -> dict[str, tuple[TableReport, float]]:
+        return {name: (each.report, each.succeeded) for name, each in self._pipelines.copy().items()}
+
+    def _report(self) -> TableReport:
+        seconds, tables = (
+            time.monotonic() - self._started,
+            {name: each.report for name, each in self._pipelines.items()},
+        )
+        if not self._plan.pattern:
+            return replace(tables[self._plan.source], seconds=seconds)
+        totals: dict[str, Any] = {name: sum(getattr(each, name) for each in tables.values()) for name in _TOTALS}
+        changes = tuple(f"{name}: {change}" for name, each in tables.items() for change in each.schema_changes)
+        return TableReport(seconds=seconds, schema_changes=changes, tables=tables, **totals)
+
+    def _notify(self) -> None:
         if self._on_progress is not None:
-            self._on_progress(self._report)
-
-    def _clean(self) -> None:
-        self._next_cleaning = time.monotonic() + CLEANING_SECONDS
-        for table in filter(None, (self._table, self._letters)):
-            table.clean()
+            self._on_progress(self._report())
 
 
-def _format(plan: TablePlan, table: str) -> TableFormat:
-    if plan.catalog is None:
-        files, root = reach(table)
-        other = "metadata/version-hint.text" if plan.format == "delta" else "_delta_log"
-        if files.get_file_info(f"{root}/{other}").type != fs.FileType.NotFound:
-            raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
-    if plan.format == "delta":
-        from .delta import DeltaFormat
-
-        return DeltaFormat(table, plan.history)
-    from .iceberg import IcebergFormat
-
-    return IcebergFormat(table, plan.catalog, plan.history)
-
-
-def _declared(spark: SparkSession | None, schema: str | None) -> Columns:
+def _declared(spark: SparkSession | None, schema: str | None) -> DataType:
     if not schema:
-        return Columns()
-    if spark is None:
-        raise OptionError("a declared schema needs a Spark session")
-    row: DataType = column_type(arrow_type(stored_type(spark.createDataFrame([], schema).schema)))
+        return NO_FIELDS
+    try:
+        given = parse_columns(schema) if spark is None else stored_type(spark.createDataFrame([], schema).schema)
+    except SchemaError as error:
+        raise OptionError(f"invalid schema: {error}") from None
+    row = column_type(arrow_type(given))
     if reserved := [name for name, _ in row.fields if name.lower() in RECORD_COLUMNS]:
         raise OptionError(f"the column {reserved[0]} describes the record, and cannot be declared")
-    return Columns(row)
-
-
-def _subscriber(location: str) -> str:
-    """Derive the subscriber's name from the table's location, so that a failed first run leaves no other behind."""
-    return f"table-{hashlib.sha256(locate(location).name.encode()).hexdigest()[:12]}"
+    return row
 
 
 class _TransientError(JobError):

@@ -1,83 +1,85 @@
-"""Names a table's files, and chooses which of them a batch rewrites. No I/O.
-
-In the mode `latest`, keys are hashed into buckets with one file each, so a batch rewrites only the buckets of its keys.
-A file's name tells its bucket. Files of another layout, or of another program, are distributed over the buckets again.
-"""
+"""Names a table's files, and chooses which of them to merge. No I/O."""
 
 from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol, TypeVar
 
-BUCKET_BYTES = 32 << 20
-"""The average file size at which the number of buckets doubles. A task holds one bucket in memory."""
+DATA, STATES = "data", "_bookkeeper/state"
+STAGING, RECENT = "_bookkeeper/staging", "_bookkeeper/tombstones"
+"""Folders within a table. Both formats ignore those that start with an underscore."""
+
 FILE_BYTES = 128 << 20
-"""The input from which a task writes one file in the mode `append`."""
+"""The input from which a task writes one file."""
 SMALL_BYTES = 32 << 20
 MAX_SMALL_FILES = 16
 
-_NAME = re.compile(r"(?:.*/)?bk-(\d+)-[0-9a-f]{32}(?:-(\d+)of(\d+))?(?:\.\w+)?")
+_NAME = re.compile(r"bk-(\d+)-[0-9a-f]{32}(?:-\d+of\d+)?(?:\.\w+)?")
+_UUID_START = "b00cb00c"
+_UUID = re.compile(rf"{_UUID_START}-([0-9a-f-]{{19}})")
 
 
 class TableFile(NamedTuple):
-    """A file, by its path within the table's folder."""
+    """A file of the job, by its path within the table's folder."""
 
     path: str
     size: int
 
 
-class Bucket(NamedTuple):
-    """The keys whose CRC-32 leaves the remainder `number` when divided by `total`."""
-
-    number: int
-    total: int
+class _Sized(Protocol):
+    @property
+    def size(self) -> int: ...
 
 
-def new_name(version: int, bucket: Bucket | None = None) -> str:
+F = TypeVar("F", bound=_Sized)
+
+
+def new_name(version: int) -> str:
     """Return a unique name, without a suffix, for a file that the commit `version` is to add."""
-    return f"bk-{version}-{uuid.uuid4().hex}" + ("" if bucket is None else f"-{bucket.number}of{bucket.total}")
+    return f"bk-{version}-{uuid.uuid4().hex}"
 
 
-def version_of(path: str) -> int | None:
-    """Return the commit for which a file was written, or None if it is another program's."""
-    return int(found[1]) if (found := _NAME.fullmatch(path)) else None
+def attempt_name(version: int) -> str:
+    """Return the name of the empty file that exists while a commit is attempted."""
+    return f"bk-{version}-{0:032}.attempt"
 
 
-def bucket_of(path: str) -> Bucket | None:
-    found = _NAME.fullmatch(path)
-    return Bucket(int(found[2]), int(found[3])) if found and found[2] else None
+def new_uuid(version: int) -> uuid.UUID:
+    """Return a UUID that has the version, for the files that a format names after one."""
+    return uuid.UUID(f"{_UUID_START}{version:016x}{uuid.uuid4().hex[:8]}")
 
 
-def bucket_count(files: Sequence[TableFile], incoming: int) -> int:
-    """Return the number of buckets for these files and `incoming` more bytes. It never falls."""
-    count = max((bucket.total for file in files if (bucket := bucket_of(file.path))), default=1)
-    while count * BUCKET_BYTES < sum(file.size for file in files) + incoming:
-        count *= 2
-    return count
+def version_of(path: str) -> int:
+    """Return the commit for which a file was written, or 0 if it is another program's."""
+    if found := _NAME.fullmatch(name := path.rpartition("/")[2]):
+        return int(found[1])
+    return int(found[1].replace("-", ""), 16) if (found := _UUID.search(name)) else 0
 
 
-def packed(files: Iterable[TableFile]) -> list[list[TableFile]]:
-    """Group consecutive files into the inputs of one output file each."""
-    groups: list[list[TableFile]] = []
+def packed(files: Iterable[F], limit: int = FILE_BYTES) -> list[list[F]]:
+    """Group consecutive files into the inputs of one task each."""
+    groups, size = list[list[F]](), 0
     for file in files:
-        if not groups or sum(each.size for each in groups[-1]) + file.size > FILE_BYTES:
+        if not groups or size + file.size > limit:
             groups.append([])
+            size = 0
         groups[-1].append(file)
+        size += file.size
     return groups
 
 
-def small_file_groups(files: Iterable[TableFile]) -> list[list[TableFile]]:
+def small_file_groups(files: Iterable[F]) -> list[list[F]]:
     """Choose the files to merge, so that at most `MAX_SMALL_FILES` small ones remain.
 
     A group takes the smallest files, and then only files no larger than itself. So a row is rewritten a logarithmic
     number of times.
     """
     small = sorted((file for file in files if file.size < SMALL_BYTES), key=lambda file: -file.size)
-    groups: list[list[TableFile]] = []
+    groups: list[list[F]] = []
     while len(small) > MAX_SMALL_FILES:
-        group, size = list[TableFile](), 0
+        group, size = list[F](), 0
         while small and size < FILE_BYTES and (len(group) < MAX_SMALL_FILES // 2 or small[-1].size <= size):
             size += small[-1].size
             group.append(small.pop())

@@ -3,19 +3,45 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
-from typing import Any
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
 
 from ....version import install_hint
 from ...errors import MissingRequirementError, OptionError
 
 APPEND, LATEST = "append", "latest"
-_PACKAGES = {"delta": "deltalake", "iceberg": "pyiceberg"}
+COPY_ON_WRITE, MERGE_ON_READ = "copy-on-write", "merge-on-read"
+EPOCH_UNITS = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
+IDENTITY = "identity"
+_PARTITION = re.compile(r"\s*(?:(year|month|day|hour)s?\s*\(\s*([^()]+?)\s*\)|([^()\s][^()]*?))\s*", re.IGNORECASE)
+_PACKAGES = {"delta": ("deltalake", "obstore", "pyroaring"), "iceberg": ("pyiceberg",)}
 _FIXED_OPTIONS = {
     "columns", "rowmode", "includeheaders", "stream", "streams", "streampattern", "topic", "subscribe",
     "subscribepattern", "uri",
 }  # fmt: skip
+
+
+class PartitionBy(NamedTuple):
+    """A column by which a table is partitioned, and the transform of its values."""
+
+    transform: str
+    column: str
+
+
+def parse_partitions(text: str) -> list[PartitionBy]:
+    """Parse a list such as `day(placed), country`. Raises `OptionError`."""
+    parts = []
+    for each in text.split(",") if text.strip() else ():
+        if not (found := _PARTITION.fullmatch(each)):
+            raise OptionError(
+                f"cannot partition by {each.strip()!r}; name a column, or year, month, day or hour(COLUMN)"
+            )
+        parts.append(PartitionBy((found[1] or IDENTITY).lower(), (found[2] or found[3]).strip("`")))
+    if len({part.column for part in parts}) < len(parts):
+        raise OptionError(f"the partitions {text!r} name a column twice; keep one")
+    return parts
 
 
 @dataclass(frozen=True)
@@ -37,6 +63,13 @@ class TablePlan:
     history: float = 900.0
     retry_timeout: float | None = None
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    updates: str | None = None
+    partition_by: str | None = None
+    portable_names: bool = False
+    headers: bool = False
+    epoch_units: Mapping[str, str] = field(default_factory=dict)
+    pattern: bool = False
+    metrics: str | None = None
 
     def __post_init__(self) -> None:
         if self.format not in _PACKAGES:
@@ -51,9 +84,40 @@ class TablePlan:
             raise OptionError("the settings of the schema registry lack its url")
         if fixed := [name for name in self.options if name.lower() in _FIXED_OPTIONS]:
             raise OptionError(f"the job sets the option {fixed[0]} itself; remove it")
-        _require(self.format, _PACKAGES[self.format])
+        _require(self.format, *_PACKAGES[self.format])
         if self.registry is not None:
             _require("registry", "confluent_kafka", "authlib")
+        if self.updates not in (None, COPY_ON_WRITE, MERGE_ON_READ):
+            raise OptionError(f"updates must be {COPY_ON_WRITE} or {MERGE_ON_READ}, not {self.updates!r}")
+        if self.updates == MERGE_ON_READ and self.mode != LATEST:
+            raise OptionError(f"{MERGE_ON_READ} needs the mode latest, because the mode append updates no rows")
+        if unknown := set(self.epoch_units.values()) - EPOCH_UNITS.keys():
+            raise OptionError(f"an epoch unit must be s, ms, us or ns, not {min(unknown)!r}")
+        if parse_partitions(self.partition_by or "") and self.format == "iceberg":
+            _require(self.format, "pyiceberg_core")
+        if self.metrics is not None:
+            _require(self.format, "prometheus_client")
+        if self.pattern:
+            self._check_pattern()
+
+    def _check_pattern(self) -> None:
+        try:
+            re.compile(self.source)
+        except re.error as error:
+            raise OptionError(f"the pattern {self.source!r} is not a regular expression: {error}") from None
+        for name in filter(None, (self.table, self.dead_letters)):
+            if "{topic}" not in name:
+                raise OptionError(f"with a pattern, each topic needs its own table; put {{topic}} into {name}")
+
+    def for_topic(self, topic: str) -> TablePlan:
+        """Return the plan for one of the pattern's topics."""
+        found = re.fullmatch(self.source, topic)
+        name = found[1] if found and found.re.groups and (found[1] or "").strip(".") else topic
+        name = name if self.catalog is None else re.sub(r"\W", "_", name)
+        letters = self.dead_letters and self.dead_letters.replace("{topic}", name)
+        return replace(
+            self, source=topic, table=self.table.replace("{topic}", name), dead_letters=letters, pattern=False
+        )
 
 
 def _require(extra: str, *packages: str) -> None:
@@ -78,7 +142,12 @@ class TableReport:
     schema_changes: tuple[str, ...] = ()
     subscriber: str = ""
     """The name under which the job keeps unread records from retention and compaction."""
+    unavailable_values: int = 0
+    """The values that Debezium omitted and the table did not have, which were stored as null."""
+    tables: Mapping[str, TableReport] = field(default_factory=dict, hash=False)
+    """With a pattern: the report of each topic. The other fields are then totals."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the report as JSON values."""
-        return {**asdict(self), "schema_changes": list(self.schema_changes)}
+        tables = {topic: each.as_dict() for topic, each in self.tables.items()}
+        return {**asdict(self), "schema_changes": list(self.schema_changes), "tables": tables}

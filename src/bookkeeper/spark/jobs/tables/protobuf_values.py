@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import confluent_kafka.schema_registry.protobuf  # noqa: F401  (loads the files that a registry never serves)
-import pyarrow as pa
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 from google.protobuf.descriptor import FieldDescriptor as Kind
 from google.protobuf.message import DecodeError
 
-from ....streams.internal import DataType, array_of, arrow_type, map_of, struct_of
+from ....streams.internal import DataType, array_of, map_of, struct_of
+from .logical_types import Shape
 
 Field = tuple[DataType, Callable[[Any], Any]]
 """A column type, and the function that converts a decoded value for it."""
@@ -33,11 +34,12 @@ _SCALARS = {
 class ProtobufDecoder:
     """Decodes the messages of one schema file. Recursive messages and `Struct` become JSON text."""
 
-    def __init__(self, schema: str, references: Mapping[str, str]) -> None:
+    def __init__(self, schema: str, references: Mapping[str, str], *, keys: bool) -> None:
         """Both arguments hold base64 file descriptors. `references` has them by the name that imports them."""
         self._pool, self._references, self._added = descriptor_pool.DescriptorPool(), references, set[str]()
         self._file = self._add("registry-schema.proto", base64.b64decode(schema))
-        self._messages: dict[tuple[int, ...], tuple[Any, Field]] = {}
+        self._messages: dict[tuple[int, ...], tuple[Any, Shape, Callable[[Any], Any]]] = {}
+        self._keys = keys
 
     def _add(self, name: str, serialized: bytes) -> descriptor_pb2.FileDescriptorProto:
         file = descriptor_pb2.FileDescriptorProto.FromString(serialized)
@@ -50,18 +52,16 @@ class ProtobufDecoder:
         self._pool.Add(file)
         return file
 
-    def __call__(self, values: pa.Array) -> pa.StructArray:
-        """Decode values that start with their message index, and are all of one message type. Raises `ValueError`."""
-        split = list(map(_split_index, values.to_pylist()))
-        if len({path for path, _ in split}) > 1:
-            raise ValueError("the values have different message types")
-        message, (kind, convert) = self._message(split[0][0])
+    def __call__(self, value: bytes) -> tuple[Shape, Any]:
+        """Decode a value that starts with its message index. Raises `ValueError`."""
+        path, body = _split_index(value)
+        message, shape, convert = self._message(path)
         try:
-            return pa.array([convert(message.FromString(body)) for _, body in split], arrow_type(kind))
+            return shape, convert(message.FromString(body))
         except (DecodeError, json_format.Error) as error:
             raise ValueError(f"the value does not match its Protobuf schema: {error}") from None
 
-    def _message(self, path: tuple[int, ...]) -> tuple[Any, Field]:
+    def _message(self, path: tuple[int, ...]) -> tuple[Any, Shape, Callable[[Any], Any]]:
         if path not in self._messages:
             names, candidates = [self._file.package], self._file.message_type
             for index in path:
@@ -70,7 +70,14 @@ class ProtobufDecoder:
                 names.append(candidates[index].name)
                 candidates = candidates[index].nested_type
             descriptor = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
-            self._messages[path] = message_factory.GetMessageClass(descriptor), _struct(descriptor, ())
+            kind, convert = _struct(descriptor, ())
+            if self._keys:  # this form keeps nanoseconds, and omits the defaults of added fields
+                convert = partial(json_format.MessageToDict, preserving_proto_field_name=True)
+            self._messages[path] = (
+                message_factory.GetMessageClass(descriptor),
+                Shape(kind, descriptor.full_name),
+                convert,
+            )
         return self._messages[path]
 
 

@@ -6,18 +6,17 @@ batch, so that an outage or a wrong password makes no dead letters.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any
-
-import pyarrow as pa
 
 from .... import SchemaError
 from ....errors import BookKeeperError
 from ...errors import OptionError
+from .logical_types import Decoder
 
-Decoder = Callable[[pa.Array], pa.StructArray]
-
+FRAME_BYTES = 5
+"""Confluent's framing: a zero byte, then the schema id as a big-endian 32-bit integer."""
 SCHEMA_NOT_FOUND = 40403
 _NUMBERS = ("timeout", "max.retries", "retries.wait.ms", "retries.max.wait.ms", "cache.capacity")
 _DEFAULTS = {"timeout": "30", "max.retries": "0"}
@@ -31,11 +30,14 @@ class RegistryUnavailableError(BookKeeperError):
 class Registry:
     """A connection to a schema registry, which caches a decoder for each schema."""
 
-    def __init__(self, settings: Mapping[str, str]) -> None:
+    def __init__(self, settings: Mapping[str, str], *, legacy: bool = False) -> None:
         """`settings` are those of Confluent's `SchemaRegistryClient`, as text. Raises `OptionError`."""
         from confluent_kafka.schema_registry import SchemaRegistryClient
 
-        self._decoders: dict[int, Decoder | ValueError | None] = {}
+        self._decoders: dict[tuple[int, bool], Decoder | ValueError | None] = {}
+        self._legacy = legacy
+        self.lost_meaning = False
+        """Whether `legacy`, the decoding of release 0.4.0, has ignored a part of a schema."""
         try:
             given = {**_DEFAULTS, **settings}
             self._client = SchemaRegistryClient(
@@ -47,21 +49,21 @@ class Registry:
     def close(self) -> None:
         self._client.__exit__()  # type: ignore[no-untyped-call]
 
-    def decoder(self, schema_id: int) -> Decoder | None:
+    def decoder(self, schema_id: int, *, keys: bool = False) -> Decoder | None:
         """Return the decoder of a schema, or None for a JSON schema.
 
         Raises `ValueError` if the schema is unknown or unusable, `RegistryUnavailableError` and `OptionError`.
         """
-        if schema_id not in self._decoders:
+        if (schema_id, keys) not in self._decoders:
             try:
-                self._decoders[schema_id] = self._load(schema_id)
+                self._decoders[schema_id, keys] = self._load(schema_id, keys)
             except (ValueError, LookupError, TypeError, SchemaError) as error:
-                self._decoders[schema_id] = ValueError(f"schema {schema_id}: {error}")
-        if isinstance(found := self._decoders[schema_id], ValueError):
+                self._decoders[schema_id, keys] = ValueError(f"schema {schema_id}: {error}")
+        if isinstance(found := self._decoders[schema_id, keys], ValueError):
             raise ValueError(*found.args)
         return found
 
-    def _load(self, schema_id: int) -> Decoder | None:
+    def _load(self, schema_id: int, keys: bool) -> Decoder | None:
         with _translated():
             schema = self._client.get_schema(schema_id, fmt="serialized")
             references = dict(self._references(schema, set()))
@@ -72,14 +74,17 @@ class Registry:
             from .protobuf_values import ProtobufDecoder
 
             try:
-                return ProtobufDecoder(schema.schema_str, references)
+                return ProtobufDecoder(schema.schema_str, references, keys=keys)
             except Exception as error:  # the registry has accepted the schema, so the records are not at fault
                 raise OptionError(
                     f"cannot load Protobuf schema {schema_id}: {error!r}; the registry must support format=serialized"
                 ) from None
         from .avro_values import AvroDecoder
 
-        return AvroDecoder(schema.schema_str, list(references.values()))
+        legacy = self._legacy and not keys
+        decoder = AvroDecoder(schema.schema_str, list(references.values()), legacy=legacy, keys=keys)
+        self.lost_meaning |= legacy and decoder.differs_from_legacy
+        return decoder
 
     def _references(self, schema: Any, seen: set[str]) -> Iterator[tuple[str, str]]:
         """Yield the name and text of each schema that this one uses, dependencies first."""
@@ -89,6 +94,13 @@ class Registry:
                 used = self._client.get_version(reference.subject, reference.version, True, "serialized").schema
                 yield from self._references(used, seen)
                 yield reference.name, used.schema_str or ""
+
+
+@contextmanager
+def connected(settings: Mapping[str, str] | None, *, legacy: bool = False) -> Iterator[Registry | None]:
+    """Yield a connection to the registry, or None if the job has none."""
+    with closing(Registry(settings, legacy=legacy)) if settings else nullcontext() as registry:
+        yield registry
 
 
 @contextmanager

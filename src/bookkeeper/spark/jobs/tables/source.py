@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from .... import Namespace, StreamSchema
-from ....streams.internal import DLSN, is_topic_name
+from ....errors import BookKeeperError
+from ....metadata.walking import gather_bounded
+from ....streams.internal import DLSN, Stream, Topics, is_topic_name
+from ...planning import AT_ONCE
 from ...session import Connected
 from ...streaming.changes import report_loss
 from ...streaming.lag import records_behind
 from ...streaming.offsets import Offset
 from ...streaming.partitions import Partition
-from ...streaming.starting import LATEST, RequestedOffsets
+from ...streaming.starting import LATEST, AtTxid, RequestedOffsets
 from ...streaming.stream_options import StreamOptions
 from ...streaming.stream_planner import StreamPlanner
 from .decoding import READ_COLUMNS
 from .plan import TablePlan
 
+log = logging.getLogger(__name__)
+
+VISIBILITY_SECONDS = 30.0
+"""How long a single run waits for a writer to make its acknowledged records visible."""
 _DEFAULTS = {
     "startingoffsets": "earliest",
     "failonsourcechange": "true",
@@ -29,11 +39,11 @@ _DEFAULTS = {
 }
 
 
-def read_options(plan: TablePlan) -> StreamOptions:
+def read_options(plan: TablePlan, *, headers: bool = False) -> StreamOptions:
     """Return the options with which the job reads its source. Raises `OptionError`."""
     given = {name if name.startswith("bk.") else name.lower(): value for name, value in plan.options.items()}
-    fixed = {"uri": plan.uri, "rowmode": "native", "columns": ",".join(READ_COLUMNS)}
-    fixed["subscribe" if is_topic_name(plan.source) else "stream"] = plan.source
+    fixed = {"uri": plan.uri, "rowmode": "native", "columns": ",".join(READ_COLUMNS) + ",headers" * headers}
+    fixed["subscribepattern" if plan.pattern else "subscribe" if is_topic_name(plan.source) else "stream"] = plan.source
     return StreamOptions.parse({**_DEFAULTS, **given, **fixed}, streaming=True)
 
 
@@ -46,6 +56,8 @@ class Batch:
     schemas: Mapping[str, StreamSchema | None]
     complete_as_of: float | None
     """If the batch reaches the end of the source: the time at which that was the end, in epoch seconds."""
+    growths: Sequence[Sequence[int]]
+    """The value of `Order.growths`."""
 
 
 class End(NamedTuple):
@@ -56,7 +68,10 @@ class End(NamedTuple):
 
 
 class Source:
-    """The topic or stream that a job reads, under the name of a subscriber. With `end`, batches stop there."""
+    """The topic or stream that a job reads, under the name of a subscriber. With `end`, batches stop there.
+
+    If it is `aligned`, a batch ends at the same time in all partitions, so that few records of a backlog arrive late.
+    """
 
     def __init__(
         self,
@@ -64,16 +79,29 @@ class Source:
         options: StreamOptions,
         subscriber: str | None = None,
         end: End | None = None,
+        *,
+        aligned: bool = False,
     ) -> None:
+        self._aligned, self._topics = aligned, Topics(connected.client)
         self._run, self._namespace = connected.run, connected.client
         self._options = replace(options, source_id=subscriber)
         self._planner = StreamPlanner(connected.client, self._options)
         self._planner.target, self._end = None if end is None else end.positions, end
 
-    def end(self) -> End:
-        """Return the present end of the source. Raises if it does not exist."""
-        now = time.time()
-        return End(self._run(self._planner.positions(RequestedOffsets(LATEST))), now)
+    def end(self, *, acknowledged: bool) -> End:
+        """Return the end of the source, if need be after all that is `acknowledged`. Raises if it is missing."""
+        now, latest = time.time(), RequestedOffsets(LATEST)
+        if acknowledged:
+            self._run(gather_bounded(self._wait_until_visible, self._run(self._planner.positions(latest)), AT_ONCE))
+        return End(self._run(self._planner.positions(latest)), now)
+
+    async def _wait_until_visible(self, name: str) -> None:
+        try:
+            async with asyncio.timeout(VISIBILITY_SECONDS):
+                await (await Stream.load(self._namespace.context, name)).abandoned().wait_until_visible()
+        except TimeoutError:
+            if not await self._namespace.recover_abandoned(name):
+                log.warning("stream %s: its writer has not flushed the last records, so a later run stores them", name)
 
     def initial_offset(self) -> Offset:
         return self._run(self._planner.initial_offset())
@@ -84,15 +112,34 @@ class Source:
         end = self._run(self._planner.latest_offset(start, limited=True))
         if end == start:
             return None
+        last = self._end or End(self._available().positions, now)
+        behind = {name: at for name, at in end.positions.items() if at < last.positions.get(name, at)}
+        if behind and self._aligned and len(end.positions) > 1:
+            with suppress(BookKeeperError):  # the tasks decide whether unreadable records are lost
+                end = self._run(self._align(start.start_for(end), end, behind))
         partitions = self._run(self._planner.partitions(start, end))
         for name, first in ({} if start.first else end.initial or {}).items():
             if first > DLSN(1, 0, 0):
                 report_loss(self._options, name, "the first records of this new partition were deleted unread")
         # Looked up after the plan, so that the schemas have the version of every planned row.
         schemas = {name: self._run(self._namespace.schema(name)) for name in end.positions}
-        last = self._end or End(self._available().positions, now)
-        complete = all(end.positions.get(name, at) >= at for name, at in last.positions.items())
-        return Batch(end, partitions, schemas, last.time if complete else None)
+        return Batch(end, partitions, schemas, None if behind else last.time, self._run(self._growths()))
+
+    async def _growths(self) -> list[list[int]]:
+        topics = await self._topics.find(self._options.topics.names) if self._options.topics else []
+        return [ends for topic in topics for ends in await self._topics.growths.of(topic)]
+
+    async def _align(self, start: Offset, end: Offset, behind: Mapping[str, DLSN]) -> Offset:
+        """Shorten a batch to the records before the oldest one that it leaves unread, unless that empties it."""
+        txids = []
+        for name, position in behind.items():
+            async with self._namespace.open_reader(name, position, tail=False) as reader:
+                async for record in reader:
+                    txids.append(record.txid)
+                    break
+        cuts = await self._planner.positions(RequestedOffsets(AtTxid(min(txids)))) if txids else {}
+        ends = {name: max(start.positions[name], min(at, cuts.get(name, at))) for name, at in end.positions.items()}
+        return end if ends == start.positions else replace(end, positions=ends)
 
     def _available(self) -> Offset:
         return self._run(self._planner.available_offset())

@@ -1,148 +1,233 @@
 """A table together with the job's state, which change in one atomic step.
 
-The state is a JSON file that is named after a version and written first. The table's commit then records that version.
-So the table always names the state, and thus the position in the source, that matches its rows. Versions only grow,
-and every file's name has the version for which it was written. An unused file of a version up to the committed one can
-never be committed, even by a second job, and is safe to delete.
+Each commit holds the state, and thus the position in the source that matches its rows, even after a rollback. A copy
+in a file outlasts the format's history. Versions only grow, and every file's name has the version for which it was
+written. An unused file of a version up to the committed one can never be committed, even by a second job, and is safe
+to delete.
 """
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
 
-from pyarrow import fs
+from pyroaring import BitMap64
 
-from ....record_format import RecordFormat
-from ....streams.internal import DataType
+from ....streams.internal import DataType, leaves, struct_of
 from ...errors import JobError, OptionError
-from ...files import make_directory, make_durable, open_files
-from .columns import is_widened
-from .formats import Commit, TableFormat
-from .layout import TableFile, packed, small_file_groups, version_of
-from .tasks import DATA, ROWS, STAGING, TOMBSTONES, Piece, Rewrite, Writing
+from . import layout
+from .columns import DELETED, HEADERS, HEADERS_TYPE, RECORD_COLUMNS, STRING, walk
+from .formats import Commit, DataFile, FileLayout, TableFormat
+from .layout import DATA, RECENT, STAGING, STATES, packed, small_file_groups, version_of
+from .naming import ICEBERG_RESERVED, PORTABLE, Naming
+from .plan import APPEND, LATEST, MERGE_ON_READ, TablePlan
+from .rows import RowReader
+from .state import STATE, State
+from .tasks import ROWS, Input, RunTasks, Writing
 
-T = TypeVar("T")
-R = TypeVar("R")
+log = logging.getLogger(__name__)
 
-STATES = "_bookkeeper/state"
-
-
-class RunTasks(Protocol):
-    """Runs `work` on each unit in a task of its own, and returns the results in order."""
-
-    def __call__(self, units: Sequence[T], work: Callable[[T], R]) -> list[R]: ...
-
-
-@dataclass(frozen=True)
-class State:
-    """What the job must remember with a version of a table."""
-
-    job: Mapping[str, Any]
-    """The arguments that must not change between runs."""
-    subscriber: str = ""
-    offset: Mapping[str, Any] | None = None
-    """The position after the table's rows, in the JSON of a streaming query's offset."""
-    large: Sequence[str] = ()
-    """The value of `Columns.large`."""
-    tombstones: Sequence[TableFile] = ()
-    """The files that remember recently deleted keys, so that an older record cannot bring one back."""
-    removed: Sequence[str] = ()
-    """The files that this version has replaced. Readers of the previous one may still need them."""
-    dead_letters: Sequence[TableFile] = ()
-    """The staged dead letters of this version's batch, unless it is known that their table has them."""
-    delivered: Sequence[str] = ()
-    """In a dead-letter table: the staged files that were appended last."""
-
-
-STATE = RecordFormat(State, "state of the table", error=JobError)
+_RECORD_TYPES = RECORD_COLUMNS | {HEADERS: HEADERS_TYPE}
+_UNSET = {"history": None, "updates": None, "portable_names": False, "headers": False}
 
 
 class Table:
-    """A table that the job writes.
-
-    - `initial`: the columns of a new table. An existing one must have those in `required`.
-    - `history`: the seconds for which replaced files are kept.
-    """
+    """A table that the job writes. A new one gets the columns `values`, and those that describe a record."""
 
     def __init__(
-        self, format: TableFormat, initial: DataType, required: DataType, job: Mapping[str, Any], history: float
+        self, format: TableFormat, plan: TablePlan, job: Mapping[str, Any], values: DataType, run: RunTasks
     ) -> None:
-        self.format = format
-        self._initial, self._required, self._job, self._history = initial, required, job, history
-        self.state = State(job)
+        self.format, self.run, self._plan, self._job = format, run, plan, job
+        self._record = [name for name in RECORD_COLUMNS if name != DELETED or job["mode"] == APPEND]
+        own = [
+            (PORTABLE.get(name, name) if plan.portable_names else name, RECORD_COLUMNS[name]) for name in self._record
+        ]
+        self._initial = struct_of([*self._naming({}, [], portable=plan.portable_names).of_type(values).fields, *own])
+        self._notices: set[str] = set()
+        self._configured = False
+        self.state, self.values = State(job), values
+
+    def notify(self, message: str) -> None:
+        """Log a warning once per run."""
+        if message not in self._notices:
+            self._notices.add(message)
+            log.warning("table %s: %s", self.format.name, message)
 
     def load(self) -> None:
         """Read the table and its state, creating them if necessary. Raises `OptionError` for another job's table."""
         table = self.format
         table.load(self._initial)
-        self._files, self._root = open_files(table.location)
-        if table.version is None:
-            if table.files or not set(self._required.fields) <= set(table.row.fields):
-                raise OptionError(f"the table {table.location} was not written by this job; use a new one")
-            for folder in DATA, STAGING, TOMBSTONES, STATES:
-                make_directory(self._files, f"{self._root}/{folder}")
-            return
-        try:
-            self.state = self._read_state(table.version)
-        except FileNotFoundError:
-            raise JobError(f"the table {table.location} lacks {STATES}; restore that, or use a new table") from None
-        if not (table.files or self.state.offset):  # only failed attempts so far
+        self._read_checkpoint()
+        unused = not (self.state.offset or table.file_count())
+        if unused:  # only failed attempts so far
             self.state = replace(self.state, job=self._job)
+        elif not table.version:
+            raise OptionError(f"the table {table.name} was not written by this job; use a new one")
         for name, value in self._job.items():
             if (stored := self.state.job.get(name)) != value:
-                raise OptionError(f"the table {table.location} has {name}={stored}, not {value}; use a new table")
+                raise OptionError(f"the table {table.name} has {name}={stored}, not {value}; use a new table")
+        self._find_record_columns(unused=unused)
+        if self.state.v == 1:
+            maps = [".".join((*path, "")) for path, kind in walk(self.values) if kind.name == "map"]
+            texts = [path for path, kind in leaves(self.values) if kind == STRING and not path.startswith(tuple(maps))]
+            self.state = replace(self.state, v=2, legacy=not unused, inferred=() if unused else texts)
+
+    def _read_checkpoint(self) -> None:
+        table, found = self.format, self.format.checkpoint()
+        if found.state is not None:
+            state = STATE.decode(found.state.encode(), table.name)
+        else:
+            try:
+                state = self._read_state(found.version) if found.version else State(self._job)
+            except FileNotFoundError:
+                raise JobError(f"the table {table.name} lacks {STATES}; restore that, or use a new table") from None
+        self._rolled_back = found.version != table.version
+        if self._rolled_back:
+            self.notify("it was rolled back, so the job reads the records after that version again")
+            if found.columns_state is not None:
+                rows = {name: getattr(state, name) for name in ("offset", "tombstones", "truncation", "pending")}
+                state = replace(STATE.decode(found.columns_state.encode(), table.name), **rows)
+            state = replace(state, dead_letters=(), spare_files=0, replaying=True)
+        self.state = state
 
     def _read_state(self, version: int) -> State:
-        path = f"{self._root}/{STATES}/{version}.json"
-        with self._files.open_input_stream(path) as source:
-            return STATE.decode(source.read(), path)
+        path = f"{STATES}/{version}.json"
+        return STATE.decode(self.format.storage.read(path), f"{self.format.name}/{path}")
 
-    def next_version(self) -> int:
+    def _find_record_columns(self, *, unused: bool) -> None:
+        columns, moved, options = dict(self.format.row.fields), self.format.moved_columns(), self.state.options
+        self.names: dict[str, str] = {}
+        """The table's name for each column that describes a record."""
+        for record in [*RECORD_COLUMNS, *[HEADERS] * bool(options.get("headers"))]:
+            needed = record in self._record
+            known = [record, PORTABLE.get(record, record)][: 1 + (needed or bool(options.get("portable_names")))]
+            present = [name for each in known if (name := moved.get((each,), each)) and name in columns]
+            if present and columns[present[0]] == _RECORD_TYPES[record]:
+                self.names[record] = present[0]
+            elif needed and unused and record == DELETED:
+                self.names[record] = known[self._plan.portable_names]
+            elif needed:
+                cause = (
+                    f"has lost or changed the column {record}" if self.format.version else "was not written by this job"
+                )
+                raise OptionError(f"the table {self.format.name} {cause}; use a new one")
+        self.values = struct_of(each for each in columns.items() if each[0] not in self.names.values())
+        self.naming = self._naming(moved, [*self.names.values()], portable=options.get("portable_names", False))
+
+    def _naming(self, moved: Any, taken: Sequence[str], *, portable: bool) -> Naming:
+        reserved = {
+            *RECORD_COLUMNS,
+            *map(str.lower, taken),
+            *((*ICEBERG_RESERVED, *PORTABLE.values()) if portable else ()),
+        }
+        return Naming(moved, frozenset(reserved), portable and self._plan.format == "delta")
+
+    @property
+    def reader(self) -> RowReader:
+        return RowReader(self.format.storage, self.format.schema, self.names, self.naming)
+
+    def with_values(self, values: DataType) -> DataType:
+        """Return all of the table's columns, with these value columns."""
+        own = {name: _RECORD_TYPES[record] for record, name in self.names.items()}
+        return struct_of((dict(self.format.row.fields) | dict(values.fields) | own).items())
+
+    def configure(self) -> None:
+        """Apply the options that differ from those of the last run. The commit also stops a job of release 0.4.0."""
+        if self._configured and not self._rolled_back:
+            return
+        given = {name: value for name, unset in _UNSET.items() if (value := getattr(self._plan, name)) is not unset}
+        changed = {name: value for name, value in given.items() if self.state.options.get(name) != value}
+        if "history" in changed:
+            self.format.set_retention(self._plan.history, replace="history" in self.state.options)
+            self.load()
+        if changed.get("updates") == MERGE_ON_READ and self._job["mode"] == LATEST:
+            self.format.allow_marks()
+            self.load()
+        if changed or self._rolled_back:
+            self._commit_options(changed)
+        self._configured = True
+
+    def _commit_options(self, changed: Mapping[str, Any]) -> None:
+        row, state = self.with_values(self.values), replace(self.state, options={**self.state.options, **changed})
+        renaming, renamed = None, {}
+        if changed.get("portable_names"):
+            portable = self._naming({}, [], portable=True)
+            names = {name: portable.column((), name) or name for name, _ in self.values.fields} | PORTABLE
+            renamed = {name: names[name] for name, _ in row.fields if names.get(name, name) != name}
+            renaming = Naming({(old,): new for old, new in renamed.items()}, frozenset(), portable.escapes)
+            old, row = row, renaming.of_type(row)
+            if len(list(walk(row))) != len(list(walk(old))):
+                raise OptionError(
+                    f"two columns of {self.format.name} would get the same portable name; use a new table"
+                )
+            state = with_present_names(state, renaming, row)
+        if changed.get("headers"):
+            if dict(row.fields).get(HEADERS, HEADERS_TYPE) != HEADERS_TYPE:
+                raise OptionError(f"the table {self.format.name} has a field {HEADERS}; use a new table for --headers")
+            row = struct_of((dict(row.fields) | {HEADERS: HEADERS_TYPE}).items())
+        files = self.format.prepare(row, None, renamed)
+        self.commit(self.next_version(), files, state, changes_data=files.replaces_all, renaming=renaming)
+
+    def next_version(self, least: int = 0) -> int:
         """Return the version for an attempt to commit: the time in microseconds, so that attempts differ."""
-        return max((self.format.version or 0) + 1, time.time_ns() // 1000)
+        version = max(self.format.version + 1, time.time_ns() // 1000, least)
+        self.format.storage.write(f"{STAGING}/{layout.attempt_name(version)}", b"", durable=False)
+        return version
+
+    def unchanged_layout(self) -> FileLayout:
+        return self.format.prepare(self.format.row, None, {})
 
     def commit(
-        self, version: int, row: DataType, state: State, written: Sequence[TableFile], replaced: Sequence[TableFile],
-        *, changes_data: bool = True,
+        self, version: int, files: FileLayout, state: State, units: Sequence[Sequence[Input]] = (),
+        emptied: Sequence[DataFile] = (), marked: Mapping[DataFile, BitMap64] | None = None,
+        *, changes_data: bool = True, renaming: Naming | None = None,
     ) -> None:  # fmt: skip
-        """Replace files and the state atomically, and load the result. Raises `CommitConflictError`."""
-        added, removed = ([file for file in some if not _has_tombstones(file)] for some in (written, replaced))
-        tombstones = sorted({*self.state.tombstones, *filter(_has_tombstones, written)} - set(replaced))
-        state = replace(state, tombstones=tombstones, removed=[file.path for file in removed])
-        path = f"{self._root}/{STATES}/{version}.json"
-        with self._files.open_output_stream(path) as sink:
-            sink.write(STATE.encode(state))
-        make_durable(self._files, path)
-        self.format.commit(Commit(version, row, added, removed, changes_data))
+        """Write each unit's rows, replace its data files and the state atomically, and load the result.
+
+        Raises `CommitConflictError`.
+        """
+        table, old = self.format, self.state
+        removed = {*emptied, *(each.file for unit in units for each in unit if isinstance(each.file, DataFile))}
+        if files.replaces_all:
+            assert not marked
+            others = sorted(set(table.files()) - removed, key=lambda file: repr(file.partition))
+            units, removed = [*units, *packed(map(Input, others))], {*removed, *others}
+        added = [file for some in self.run(units, Writing(self.reader, version, files, renaming)) for file in some]
+        most = max(Counter(file.partition for file in added).values(), default=0)
+        text = STATE.encode(replace(state, spare_files=state.spare_files - most))
+        interim = replace(
+            old, inferred=sorted({*old.inferred, *state.inferred}), untyped=sorted({*old.untyped, *state.untyped})
+        )
+        table.storage.write(f"{STATES}/{version}.json", text)
+        table.commit(
+            Commit(
+                version, text.decode(), STATE.encode(interim).decode(), added, list(removed), marked or {}, changes_data
+            )
+        )
+        table.storage.delete([f"{STAGING}/{layout.attempt_name(version)}"])
         self.load()
 
-    def append(
-        self, run: RunTasks, version: int, row: DataType, state: State, location: str, staged: Sequence[TableFile]
-    ) -> None:
-        """Commit the rows of files that are staged at `location`."""
-        replaced = self.format.files if is_widened(self.format.row, row) else []
-        units = [Rewrite(group) for group in packed(replaced)]
-        units += [Rewrite((), [Piece(location, file.path) for file in group]) for group in packed(staged)]
-        self.commit(version, row, state, self.write(run, version, row, units), replaced)
-
-    def write(
-        self, run: RunTasks, version: int, row: DataType, units: Sequence[Rewrite], horizon: int = -1
-    ) -> list[TableFile]:
-        """Write the files for a commit."""
-        work = Writing(self.format.location, version, self.format.file_schema(row), horizon)
-        return [file for files in run(units, work) for file in files]
-
-    def merge_small_files(self, run: RunTasks) -> None:
-        """Bound the number of small files. The commit is marked so that streaming readers of the table skip it."""
-        if groups := small_file_groups(self.format.files):
-            version, row = self.next_version(), self.format.row
-            written = self.write(run, version, row, [Rewrite(group) for group in groups])
-            replaced = [file for group in groups for file in group]
-            self.commit(version, row, self.state, written, replaced, changes_data=False)
+    def merge_small_files(self) -> None:
+        """Bound each partition's small files. The commit is marked so that streaming readers of the table skip it."""
+        if self.state.spare_files >= 0:
+            return
+        partitions = defaultdict(list)
+        for file in self.format.files():
+            if file.size < layout.SMALL_BYTES:
+                partitions[file.partition].append(Input(file))
+        groups = {partition: small_file_groups(files) for partition, files in partitions.items()}
+        most = max((len(files) - sum(map(len, groups[key])) for key, files in partitions.items()), default=0)
+        if len(partitions) > 1:  # the fullest one may never get another file
+            most = min(most, layout.MAX_SMALL_FILES // 2)
+        self.state = replace(self.state, spare_files=layout.MAX_SMALL_FILES - most)  # the next commit stores it
+        if units := [group for some in groups.values() for group in some]:
+            self.commit(self.next_version(), self.unchanged_layout(), self.state, units, changes_data=False)
 
     def discard_attempts(self) -> None:
         """Delete the files of failed attempts, so that repeated failures do not fill the storage.
@@ -150,45 +235,59 @@ class Table:
         They could belong to a second job. That only retries if its staged rows vanish, but it could commit the other
         files. So an empty commit first makes that impossible.
         """
-        self._delete([file.path for file in self._list(STAGING) if file.extension == ROWS])
-        versions = [version_of(file.path) or 0 for folder in (STAGING, DATA) for file in self._list(folder)]
-        if (newest := max(versions, default=0)) > (self.format.version or 0):
-            self.commit(max(newest + 1, self.next_version()), self.format.row, self.state, [], [], changes_data=False)
+        staged = self.format.storage.listing(STAGING)
+        self.format.storage.delete(path for path in staged if path.endswith(ROWS))
+        if (newest := max(map(version_of, staged), default=0)) > self.format.version:
+            self.commit(self.next_version(newest + 1), self.unchanged_layout(), self.state, changes_data=False)
+        if staged:
+            self._sweep(set())
             self.drop_staged()
-            self.clean()
+            if self.state.options.get("history") == self._plan.history:  # the storage may be too full for a batch
+                self.clean()
 
     def drop_staged(self) -> None:
         """Delete the temporary files of past batches."""
-        self._delete_unused(STAGING, {file.path for file in self.state.dead_letters})
-        self._delete_unused(TOMBSTONES, {file.path for file in self.state.tombstones})
+        self.format.storage.delete(self._settled(STAGING) - {file.path for file in self.state.dead_letters})
 
     def clean(self) -> None:
-        """Delete unused data files, except those that were replaced within the history."""
-        used, expired = self.format.clean() | {file.path for file in self.format.files}, []
-        for file in self._list(STATES):
-            if not (name := file.base_name.removesuffix(".json")).isdecimal():
-                continue
-            if file.mtime_ns / 1e9 > time.time() - self._history:
-                with suppress(FileNotFoundError, JobError):  # a crash has left it incomplete, and so uncommitted
-                    used.update(self._read_state(int(name)).removed)
-            elif int(name) < (self.format.version or 0):
-                expired.append(file.path)
-        self._delete_unused(DATA, used)
-        self._delete(expired)
+        """Expire the versions beyond the table's retention, and delete the files that only they named."""
+        self.load()
+        if self._rolled_back:
+            return
+        if self.format.deletes_files:
+            with self.format.expiring() as candidates:
+                if candidates:
+                    self._sweep(candidates)
+        self._delete_states()
 
-    def _list(self, folder: str) -> list[fs.FileInfo]:
-        return list(self._files.get_file_info(fs.FileSelector(f"{self._root}/{folder}", allow_not_found=True)))
+    def _sweep(self, candidates: set[str]) -> None:
+        if self.format.deletes_files:
+            candidates = candidates | self._settled(DATA) | self._settled("metadata")
+            self.format.storage.delete(candidates.difference(self.format.retained()))
 
-    def _delete_unused(self, folder: str, used: set[str]) -> None:
-        committed = self.format.version or 0
-        ours = [file for file in self._list(folder) if 0 < (version_of(file.base_name) or 0) <= committed]
-        self._delete([file.path for file in ours if f"{folder}/{file.base_name}" not in used])
+    def _delete_states(self) -> None:
+        """Delete the states that were replaced before the retention, and the notes that only they named."""
+        storage, cutoff = self.format.storage, time.time() - self.format.retention
+        names = {path[len(STATES) + 1 :].removesuffix(".json"): at for path, at in storage.listing(STATES).items()}
+        times = {int(name): at for name, at in names.items() if name.isdecimal() and int(name) <= self.format.version}
+        if not (expired := {old for old, new in pairwise(sorted(times)) if times[new] <= cutoff}):
+            return
+        with suppress(FileNotFoundError, JobError):  # a crash has left it incomplete, and it expires in turn
+            states = self.state, self._read_state(oldest := min(times.keys() - expired))
+            used = {file.path for state in states for file in (*state.tombstones, *state.pending)}
+            storage.delete(path for path in self._settled(RECENT) - used if version_of(path) <= oldest)
+        storage.delete(f"{STATES}/{version}.json" for version in expired)
 
-    def _delete(self, paths: Sequence[str]) -> None:
-        for path in paths:
-            with suppress(FileNotFoundError):
-                self._files.delete_file(path)
+    def _settled(self, folder: str) -> set[str]:
+        """List the job's files that are either committed or never will be."""
+        return {path for path in self.format.storage.listing(folder) if 0 < version_of(path) <= self.format.version}
 
 
-def _has_tombstones(file: TableFile) -> bool:
-    return file.path.startswith(TOMBSTONES)
+def with_present_names(state: State, naming: Naming, row: DataType) -> State:
+    """Return a state that names columns as they are now, and only those that exist."""
+    present = dict(leaves(row))
+
+    def renamed(paths: Sequence[str]) -> list[str]:
+        return sorted({path if path in present else naming.of_path(path) for path in paths} & present.keys())
+
+    return replace(state, large=renamed(state.large), inferred=renamed(state.inferred), untyped=renamed(state.untyped))

@@ -1,198 +1,182 @@
-"""The work of the executors. A batch takes two rounds of tasks, and its rows never enter the driver or the JVM.
+"""The work of the executors. A batch's rows never enter the driver or the JVM.
 
-First, `Staging` tasks decode records into temporary Arrow files, and report the columns that they need. The driver
-merges those into the table's schema. Then `Writing` tasks turn staged rows and replaced files into Parquet files.
+First, `Staging` tasks decode records into temporary Arrow files, and report the columns that they need. In the mode
+`latest`, the tasks of `updates.py` then find the rows to drop. Last, `Writing` tasks write the Parquet files.
 Every attempt writes under a new name, so a repeated task changes no file that another has reported.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from pyroaring import BitMap64
 
-from ....streams.internal import DataType, leaves, struct_of
+from ....streams.internal import struct_of
 from ...errors import JobError
-from ...files import make_durable, open_files
 from ...streaming.partitions import Partition
 from ...streaming.stream_options import StreamOptions
 from ...streaming.tasks import read_streams
-from .columns import DELETED, KEY, OFFSET, PARTITION, RECORD_COLUMNS, TXID, Columns, column_type, conformed, schema_of
-from .decoding import DEAD_LETTER, Decoding, RecordDecoder
-from .layout import Bucket, TableFile, new_name
-from .registry import Registry
+from .columns import HEADERS, HEADERS_TYPE, KEY, RECORD_COLUMNS, Columns, conformed, schema_of
+from .decoding import CHANGE, DEAD_LETTER, VALUE, Decoding, RecordDecoder
+from .formats import DataFile, FileLayout
+from .keys import Keys
+from .layout import DATA, STAGING, TableFile, new_name
+from .naming import Naming
+from .ordering import Place
+from .registry import connected
+from .rows import RowReader, with_members, write_staged
+from .storage import Storage
 
-DATA, STAGING, TOMBSTONES = "data", "_bookkeeper/staging", "_bookkeeper/tombstones"
-"""Folders within a table. Both formats ignore those that start with an underscore."""
+T = TypeVar("T")
+R = TypeVar("R")
+
 ROWS = "arrow"
 """The suffix of staged rows. Unlike staged dead letters, they are never needed after a commit."""
+IDENTITY = "identity"
+"""The staged column by which keys are compared."""
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
-_TOMBSTONE = schema_of(struct_of((name, RECORD_COLUMNS[name]) for name in (KEY, PARTITION, OFFSET, TXID, DELETED)))
+MAX_OPEN_FILES = 64
 
 
-class Piece(NamedTuple):
-    """Some of the Arrow batches in a staged file; by default, all of them."""
+class RunTasks(Protocol):
+    """Runs `work` on each unit in a task of its own, and returns the results in order."""
 
-    location: str
-    path: str
-    batches: Sequence[int] | None = None
-
-    def read(self) -> Iterator[pa.RecordBatch]:
-        files, root = open_files(self.location)
-        with files.open_input_file(f"{root}/{self.path}") as source:
-            reader = pa.ipc.open_file(source, options=pa.ipc.IpcReadOptions(use_threads=False))
-            yield from map(reader.get_batch, range(reader.num_record_batches) if self.batches is None else self.batches)
+    def __call__(self, units: Sequence[T], work: Callable[[T], R]) -> list[R]: ...
 
 
-@dataclass(frozen=True)
-class Staged:
+def staged_path(version: int, suffix: str = ROWS) -> str:
+    return f"{STAGING}/{new_name(version)}.{suffix}"
+
+
+class Staged(NamedTuple):
     """The result of a staging task."""
 
     columns: Columns
-    file: TableFile | None
-    buckets: dict[int, range] = field(default_factory=dict)
-    """The batches of the file that hold each bucket's rows."""
-    records: int = 0
-    dead_letters: int = 0
-    dead_letter_file: TableFile | None = None
+    files: list[TableFile]
+    records: int
+    dead_letters: int
+    dead_letter_files: list[TableFile]
+    truncations: list[Place]
+    key_prefixes: set[bytes]
+    key_columns: set[tuple[str, ...]]
+    notices: set[str]
 
 
 @dataclass(frozen=True)
 class Staging:
-    """Stages the records of an input partition, or the rows of a table's file that must change buckets."""
+    """Stages the records of an input partition."""
 
-    location: str
+    storage: Storage
     version: int
     reads: StreamOptions
     decoding: Decoding
-    buckets: int
+    registry: Mapping[str, str] | None
 
-    def __call__(self, unit: Partition | TableFile) -> Staged:
-        if isinstance(unit, TableFile):
-            kept = _with_record_columns(self.decoding.columns.row)
-            return Staged(self.decoding.columns, *self._stage(list(_read(self.location, unit, kept)), kept))
-        with ExitStack() as stack:
-            settings = self.decoding.registry
-            decoder = RecordDecoder(
-                self.decoding, stack.enter_context(closing(Registry(settings))) if settings else None
-            )
+    def __call__(self, unit: Partition) -> Staged:
+        with connected(self.registry, legacy=self.decoding.legacy) as registry:
+            decoder, keys = RecordDecoder(self.decoding, registry), Keys(registry, primary_key=self.decoding.debezium)
             for records in read_streams(self.reads, unit):
                 decoder.add(records)
+            own = [*RECORD_COLUMNS.items(), *[(HEADERS, HEADERS_TYPE)] * ("headers" in self.reads.columns)]
+            rows, schema = decoder.rows, schema_of(struct_of([(VALUE, decoder.columns.row), *own]))
+            if self.decoding.latest:
+                rows = [each.append_column(IDENTITY, keys.identities(each[KEY])) for each in rows]
+                schema = pa.unify_schemas([schema, CHANGE, pa.schema({IDENTITY: pa.binary()})])
+        files = write_staged(self.storage, staged_path(self.version), rows, schema)
+        # Dead letters are delivered after the commit, perhaps by the next run.
+        path, schema = staged_path(self.version, "letters"), schema_of(struct_of([*DEAD_LETTER.fields, *own]))
+        letters = write_staged(self.storage, path, decoder.dead_letters, schema, durable=True)
         dead = sum(map(len, decoder.dead_letters))
-        letters = self._write(decoder.dead_letters, schema_of(DEAD_LETTER), "letters")
-        file, buckets = self._stage(decoder.rows, _with_record_columns(decoder.columns.row))
-        if letters is not None:  # they are delivered after the commit, perhaps by the next run
-            files, root = open_files(self.location)
-            make_durable(files, f"{root}/{letters.path}")
-        return Staged(decoder.columns, file, buckets, sum(map(len, decoder.rows)) + dead, dead, letters)
-
-    def _stage(self, rows: list[pa.RecordBatch], schema: pa.Schema) -> tuple[TableFile | None, dict[int, range]]:
-        batches = [conformed(batch, schema) for batch in rows]
-        if self.buckets == 1 or not batches:
-            return self._write(batches, schema), {0: range(len(batches))} if batches else {}
-        table = pa.Table.from_batches(batches).combine_chunks()
-        numbers = np.fromiter(map(zlib.crc32, table[KEY].to_pylist()), np.int64, len(table)) % self.buckets
-        table = table.take(np.argsort(numbers, kind="stable"))
-        batches, buckets, start = [], {}, 0
-        for number, count in zip(*np.unique(numbers, return_counts=True), strict=True):
-            own = table.slice(start, count).to_batches()
-            buckets[int(number)] = range(len(batches), len(batches) + len(own))
-            batches += own
-            start += count
-        return self._write(batches, schema), buckets
-
-    def _write(self, batches: Sequence[pa.RecordBatch], schema: pa.Schema, suffix: str = ROWS) -> TableFile | None:
-        if not batches:
-            return None
-        files, root = open_files(self.location)
-        path = f"{STAGING}/{new_name(self.version)}.{suffix}"
-        with files.open_output_stream(f"{root}/{path}") as sink:
-            with pa.ipc.new_file(sink, schema) as writer:
-                for batch in batches:
-                    writer.write_batch(batch)
-            return TableFile(path, sink.tell())
+        count = sum(map(len, rows)) + dead + len(decoder.truncations)
+        return Staged(
+            decoder.columns,
+            files,
+            count,
+            dead,
+            letters,
+            decoder.truncations,
+            keys.prefixes,
+            keys.columns,
+            decoder.notices,
+        )
 
 
-class Rewrite(NamedTuple):
-    """The input of one output file."""
+class Input(NamedTuple):
+    """A data file or a staged file to write again."""
 
-    replaced: Sequence[TableFile]
-    pieces: Sequence[Piece] = ()
-    bucket: Bucket | None = None
-    """In the mode `latest`: the bucket, of which only each key's last row is kept."""
+    file: DataFile | TableFile
+    dropped: BitMap64 | None = None
+    """The rows to omit. By default, those that are marked as deleted."""
+    storage: Storage | None = None
+    """Where the file is, if not in the table."""
+
+    @property
+    def size(self) -> int:
+        return self.file.size
 
 
 @dataclass(frozen=True)
 class Writing:
-    """Writes a table's Parquet files."""
+    """Writes a durable Parquet file for each partition of its input."""
 
-    location: str
+    reader: RowReader
     version: int
-    schema: pa.Schema
-    horizon: int = -1
-    """Tombstones with a transaction id below this are forgotten."""
+    layout: FileLayout
+    renaming: Naming | None = None
 
-    def __call__(self, unit: Rewrite) -> list[TableFile]:
-        marked = unit.bucket is None or DELETED in self.schema.names
-        schema = self.schema if marked else self.schema.append(_TOMBSTONE.field(DELETED))
-        rows = self._rows(unit, schema)
-        if unit.bucket is None:
-            return self._write(DATA, None, rows, schema)
-        last = last_per_key(pa.Table.from_batches(rows, schema))
-        deleted = last[DELETED].fill_null(False)
-        live = last.filter(pc.invert(deleted)).select(self.schema.names)
-        tombstones = last.select(_TOMBSTONE.names).filter(pc.and_(deleted, pc.greater_equal(last[TXID], self.horizon)))
-        return [
-            *self._write(DATA, unit.bucket, live.to_batches(), self.schema),
-            *self._write(TOMBSTONES, unit.bucket, tombstones.to_batches(), tombstones.schema),
-        ]
+    def __call__(self, unit: Sequence[Input]) -> list[DataFile]:
+        storage, paths = self.reader.storage, {}
+        writers: dict[tuple[Any, ...], pq.ParquetWriter] = {}
+        try:
+            with ExitStack() as stack:
+                for partition, rows in self._partitioned(row_groups(self._rows(unit))):
+                    if partition not in writers:
+                        if len(writers) == MAX_OPEN_FILES:
+                            stack.close()
+                            writers.clear()
+                        paths[path := f"{DATA}/{new_name(self.version)}.parquet"] = partition
+                        sink = stack.enter_context(storage.create(path))
+                        writer = pq.ParquetWriter(sink, rows.schema, store_decimal_as_integer=True, store_schema=False)
+                        writers[partition] = stack.enter_context(writer)
+                    writers[partition].write_table(rows, ROW_GROUP_ROWS)
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+            raise JobError(f"a row does not fit the table: {error}; relax the column's type or constraint") from None
+        return [DataFile(path, storage.info(path).size, partition) for path, partition in paths.items()]
 
-    def _rows(self, unit: Rewrite, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
-        for file in unit.replaced:
-            yield from _read(self.location, file, schema)
-        for piece in unit.pieces:
-            yield from (conformed(batch, schema) for batch in piece.read())
+    def _rows(self, unit: Sequence[Input]) -> Iterator[pa.RecordBatch]:
+        for file, dropped, storage in unit:
+            reader = replace(self.reader, storage=storage or self.reader.storage)
+            if dropped is None:
+                dropped = file.deleted(reader.storage) if isinstance(file, DataFile) else BitMap64()
+            for _, batch, omitted in with_members(reader.rows(file), dropped):
+                kept = batch.filter(~omitted) if omitted.any() else batch
+                if self.renaming is not None:
+                    kept = pa.RecordBatch.from_struct_array(self.renaming.of_array(kept.to_struct_array()))
+                yield conformed(kept, self.layout.schema)
 
-    def _write(
-        self, folder: str, bucket: Bucket | None, rows: Iterable[pa.RecordBatch], schema: pa.Schema
-    ) -> list[TableFile]:
-        """Write a durable file, unless there are no rows."""
-        files, root = open_files(self.location)
-        path, writer = f"{folder}/{new_name(self.version, bucket)}.parquet", None
-        with ExitStack() as stack:
-            for group in _row_groups(rows):
-                writer = writer or stack.enter_context(
-                    pq.ParquetWriter(f"{root}/{path}", schema, files, store_decimal_as_integer=True, store_schema=False)
-                )
-                writer.write_table(group, ROW_GROUP_ROWS)
-        if writer is None:
-            return []
-        make_durable(files, f"{root}/{path}")
-        return [TableFile(path, files.get_file_info(f"{root}/{path}").size)]
-
-
-def last_per_key(rows: pa.Table) -> pa.Table:
-    """Keep the last row of each key. Transaction ids never fall within a partition, and order keys that have moved."""
-    order = pc.sort_indices(
-        rows.select([TXID, PARTITION, OFFSET]), [(name, "ascending") for name in (TXID, PARTITION, OFFSET)]
-    )
-    ranks = pa.table({KEY: rows[KEY].take(order), "rank": np.arange(len(rows))})
-    last = ranks.group_by(KEY, use_threads=False).aggregate([("rank", "max")])["rank_max"]
-    return rows.take(order.take(np.sort(last.to_numpy())))
+    def _partitioned(self, groups: Iterable[pa.Table]) -> Iterator[tuple[tuple[Any, ...], pa.Table]]:
+        for rows in groups:
+            values: dict[str, pa.Array] = {}
+            for (column, *inner), transform in self.layout.partitions:
+                source = rows[column].combine_chunks()
+                values[str(len(values))] = transform(pc.struct_field(source, inner) if inner else source)
+            if not values:
+                yield (), rows
+                continue
+            whole, numbered = rows.combine_chunks(), pa.table(values | {"row": np.arange(len(rows))})
+            parts = numbered.group_by(list(values), use_threads=False).aggregate([("row", "list")])
+            for partition, numbers in zip(parts.select(list(values)).to_pylist(), parts["row_list"], strict=True):
+                yield tuple(partition.values()), whole.take(numbers.values)
 
 
-def _with_record_columns(row: DataType) -> pa.Schema:
-    return schema_of(struct_of((*row.fields, *RECORD_COLUMNS.items())))
-
-
-def _row_groups(rows: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+def row_groups(rows: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
     group, size = [], 0
     for batch in filter(len, rows):
         group.append(batch)
@@ -202,14 +186,3 @@ def _row_groups(rows: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
             group, size = [], 0
     if group:
         yield pa.Table.from_batches(group)
-
-
-def _read(location: str, file: TableFile, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of a table's file. Raises `JobError` if they have a column that the schema lacks."""
-    files, root = open_files(location)
-    with pq.ParquetFile(f"{root}/{file.path}", filesystem=files) as source:
-        stored, wanted = (dict(leaves(column_type(pa.struct(each)))) for each in (source.schema_arrow, schema))
-        if lost := sorted(stored.keys() - wanted.keys()):
-            raise JobError(f"the column {lost[0]} was renamed or dropped, which the job does not support; restore it")
-        for batch in source.iter_batches(use_threads=False):
-            yield conformed(batch, schema)

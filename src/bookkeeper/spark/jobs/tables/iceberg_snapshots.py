@@ -1,0 +1,181 @@
+"""What PyIceberg's snapshots lack: position deletes, the operation `replace`, and the retention policy."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+from pyiceberg.manifest import (
+    DataFile,
+    DataFileContent,
+    FileFormat,
+    ManifestContent,
+    ManifestEntry,
+    ManifestEntryStatus,
+    ManifestFile,
+    ManifestWriter,
+    ManifestWriterV2,
+)
+from pyiceberg.table import TableProperties, Transaction
+from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
+from pyiceberg.table.snapshots import (
+    Operation,
+    SnapshotSummaryCollector,
+    Summary,
+    ancestors_of,
+    update_snapshot_summaries,
+)
+from pyiceberg.table.update.snapshot import _FastAppendFiles, _ManifestMergeManager
+from pyiceberg.typedef import EMPTY_DICT
+from pyroaring import BitMap64
+
+from .formats import STATE_KEY, VERSION_KEY, Commit
+from .layout import DATA, new_name, new_uuid
+from .storage import Storage
+
+MANIFEST_BYTES, MANIFESTS_TO_MERGE = 256 << 10, 32
+"""Less than Iceberg's defaults, because removing a file rewrites its manifest."""
+_PATH_ID, _POSITION_ID = 2147483546, 2147483545
+_DELETES = pa.schema(
+    pa.field(name, kind, False, {"PARQUET:field_id": str(number)})
+    for name, kind, number in (("file_path", pa.string(), _PATH_ID), ("pos", pa.int64(), _POSITION_ID))
+)
+
+
+def read_deletes(paths: Sequence[str], target: str, storage: Storage) -> BitMap64:
+    """Return the rows of the data file `target` that these files delete."""
+    rows = BitMap64()
+    for path in paths:
+        with storage.open(path) as source:
+            for batch in pq.ParquetFile(source).iter_batches(columns=_DELETES.names, use_threads=False):
+                rows.update(batch["pos"].filter(pc.equal(batch["file_path"], target)).to_pylist())
+    return rows
+
+
+def write_deletes(storage: Storage, version: int, target: DataFile, rows: BitMap64) -> DataFile:
+    """Write a durable file that deletes these rows of one data file."""
+    path, positions = f"{DATA}/{new_name(version)}.parquet", np.asarray(rows.to_array(), np.int64)
+    encoding = {"use_dictionary": ["file_path"], "column_encoding": {"pos": "DELTA_BINARY_PACKED"}}
+    with storage.create(path) as sink:
+        table = pa.table([pa.repeat(target.file_path, len(rows)), positions], schema=_DELETES)
+        pq.write_table(table, sink, store_schema=False, **encoding)
+        size, bounds = sink.tell(), {_PATH_ID: target.file_path.encode()}
+    file = DataFile.from_args(
+        content=DataFileContent.POSITION_DELETES, file_path=f"{storage.location}/{path}",
+        file_format=FileFormat.PARQUET, partition=target.partition, record_count=len(rows), file_size_in_bytes=size,
+        lower_bounds=bounds, upper_bounds=bounds,
+    )  # fmt: skip
+    file.spec_id = target.spec_id
+    return file
+
+
+class _DeleteManifestWriter(ManifestWriterV2):
+    def content(self) -> ManifestContent:
+        return ManifestContent.DELETES
+
+    @property
+    def _meta(self) -> dict[str, str]:
+        return super()._meta | {"content": "deletes"}
+
+
+class RowDelta(_FastAppendFiles):
+    """A snapshot that adds and removes data files and delete files. It rewrites only the manifests that lose one."""
+
+    def __init__(
+        self,
+        change: Transaction,
+        commit: Commit,
+        storage: Storage,
+        entries: Callable[[ManifestFile], Sequence[ManifestEntry]],
+    ) -> None:
+        operation = Operation.OVERWRITE if commit.removed or commit.marked else Operation.APPEND
+        summary = {VERSION_KEY: str(commit.version), STATE_KEY: commit.state}
+        super().__init__(operation, change, change._table.io, new_uuid(commit.version), summary)
+        self._storage, self._entries, self._replaces = storage, entries, not commit.changes_data
+        self._metadata, self._content = change.table_metadata, ManifestContent.DATA
+
+    def new_manifest_writer(self, spec: Any) -> ManifestWriter:
+        kind = ManifestWriterV2 if self._content == ManifestContent.DATA else _DeleteManifestWriter
+        sources = {field.source_id for field in spec.fields}  # an older spec may use a column that was dropped
+        schemas = self._metadata.schema(), *reversed(self._metadata.schemas)
+        schema = next(each for each in schemas if sources <= each.field_ids)
+        return kind(spec, schema, self.new_manifest_output(), self.snapshot_id, self._compression)
+
+    def _manifests(self) -> list[ManifestFile]:
+        existing, found, properties = self._existing_manifests(), [], self._metadata.properties
+        size = int(properties.get(TableProperties.MANIFEST_TARGET_SIZE_BYTES, MANIFEST_BYTES))
+        count = int(properties.get(TableProperties.MANIFEST_MIN_MERGE_COUNT, MANIFESTS_TO_MERGE))
+        enabled = properties.get(TableProperties.MANIFEST_MERGE_ENABLED, "").lower() != "false"
+        for content in ManifestContent:
+            self._content = content
+            own = self._changed([each for each in existing if each.content == content])
+            found += _ManifestMergeManager(size, count, enabled, self).merge_manifests(own)
+        return found
+
+    def _changed(self, manifests: list[ManifestFile]) -> list[ManifestFile]:
+        """Apply the added and removed files to the manifests of one kind."""
+        removed, kept, written = self._deleted_data_files, [], []
+        steps: dict[int, list[tuple[Any, ManifestEntry]]] = defaultdict(list)
+        for file in self._added_data_files:
+            if int(file.content) == int(self._content):
+                entry = ManifestEntry.from_args(status=ManifestEntryStatus.ADDED, data_file=file)
+                steps[file.spec_id].append((ManifestWriter.add, entry))
+        for manifest in manifests:
+            if not removed or removed.isdisjoint(entry.data_file for entry in self._entries(manifest)):
+                kept.append(manifest)
+                continue
+            for entry in self._entries(manifest):
+                step = ManifestWriter.delete if entry.data_file in removed else ManifestWriter.existing
+                steps[manifest.partition_spec_id].append((step, entry))
+        for spec_id, rest in steps.items():
+            while rest:
+                with self.new_manifest_writer(self._metadata.specs()[spec_id]) as writer:
+                    full = writer.tell() + MANIFEST_BYTES
+                    while rest and writer.tell() < full:
+                        step, entry = rest.pop()
+                        step(writer, entry)
+                written.append(writer.to_manifest_file())
+        return written[::-1] + kept
+
+    def _summary(self, snapshot_properties: dict[str, str] = EMPTY_DICT) -> Summary:
+        counts, parent = SnapshotSummaryCollector(), self._metadata.current_snapshot()
+        for file in self._added_data_files:  # not by partition, which fails for dates that Python cannot represent
+            counts.metrics.add_file(file)
+        for file in self._deleted_data_files:
+            counts.metrics.remove_file(file)
+        summary = Summary(self._operation, **counts.build(), **snapshot_properties)
+        summary = update_snapshot_summaries(summary, parent.summary if parent else None)
+        return Summary(Operation.REPLACE, **summary.additional_properties) if self._replaces else summary
+
+    def commit(self) -> None:
+        """Add the snapshot to its transaction. It is not registered for retries, which would ignore a second job."""
+        (snapshot, branch), requirements = self._commit()
+        for path in (*self._written_manifests, *self._written_manifest_lists):
+            self._storage.sync(self._storage.relative(path))
+        if old := self._metadata.refs.get(MAIN_BRANCH):
+            policy = "min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms"
+            branch = branch.model_copy(update={name: getattr(old, name) for name in policy})
+        self._transaction._apply((snapshot, branch), requirements)
+
+
+def expired_snapshots(metadata: TableMetadata, now_ms: float, age_ms: float) -> list[int]:
+    """Apply the specification's retention policy, but count a snapshot's age from when it was replaced."""
+    kept = {each.snapshot_id for each in metadata.snapshots if each.timestamp_ms > now_ms - age_ms}
+    kept |= {
+        old.snapshot_id for old, new in itertools.pairwise(metadata.snapshot_log) if new.timestamp_ms > now_ms - age_ms
+    }
+    for ref in metadata.refs.values():
+        least = ref.min_snapshots_to_keep or int(metadata.properties.get(TableProperties.MIN_SNAPSHOTS_TO_KEEP, 1))
+        for count, each in enumerate(ancestors_of(metadata.snapshot_by_id(ref.snapshot_id), metadata), 1):
+            kept.add(each.snapshot_id)
+            old = each.timestamp_ms <= now_ms - (ref.max_snapshot_age_ms or age_ms)
+            if ref.snapshot_ref_type == SnapshotRefType.TAG or (old and count >= least):
+                break
+    return [each.snapshot_id for each in metadata.snapshots if each.snapshot_id not in kept]

@@ -1,0 +1,72 @@
+"""Gives each key an identity. Connect's and framed keys are decoded, because their bytes change with their schema."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from .... import SchemaError
+from ..ingestion.json_rows import Number
+from .connect_values import START, Wrappers
+from .json_values import parse_json
+from .registry import FRAME_BYTES, Registry
+
+_RAW, _DECODED = b"r", b"d"
+
+
+class Keys:
+    """Computes identities. A `primary_key` of one column keeps its identity if that is renamed or becomes text."""
+
+    def __init__(self, registry: Registry | None, *, primary_key: bool) -> None:
+        self._registry, self._primary_key, self._wrappers = registry, primary_key, Wrappers(keys=True)
+        self.prefixes: set[bytes] = set()
+        """The schema or schema id at the start of each key that was decoded."""
+        self.columns: set[tuple[str, ...]] = set()
+        """The column names of each primary key that was decoded. They are omitted if there is only one."""
+
+    def identities(self, keys: pa.Array) -> pa.Array:
+        """Return values that are equal where the keys are. Raises the errors of an unavailable registry."""
+        raw = pc.binary_join_element_wise(_RAW, keys, b"")
+        coded = pc.match_substring_regex(keys, START + r"|^\x00" * (self._registry is not None)).fill_null(False)
+        if not coded.true_count:
+            return raw
+        return pc.replace_with_mask(raw, coded, pa.array(map(self._identity, keys.filter(coded).to_pylist()), raw.type))
+
+    def _identity(self, key: bytes) -> bytes:
+        try:
+            if (wrapper := self._wrappers.of(key)) is not None:
+                prefix = wrapper.prefix
+                shape, value = wrapper.decode(key) if wrapper.field else (None, parse_json(wrapper.payload(key)))
+                if shape is None and not self._primary_key:
+                    return _RAW + key
+            elif self._registry is not None and key[0] == 0 and len(key) > FRAME_BYTES:
+                prefix, body = key[:FRAME_BYTES], key[FRAME_BYTES:]
+                decode = self._registry.decoder(int.from_bytes(prefix), keys=True)
+                shape, value = decode(body) if decode else (None, parse_json(body))
+            else:
+                return _RAW + key
+            if self._primary_key and isinstance(value, dict):
+                self.columns.add(tuple(sorted(value)) if len(value) > 1 else ())
+                value = [value[name] for name in sorted(value)]
+            name = shape.name if shape and not self._primary_key else ""
+            identity = _DECODED + f"{name} {self._text(value)}".encode()
+        except (ValueError, ArithmeticError, RecursionError, SchemaError):
+            return _RAW + key
+        self.prefixes.add(prefix)
+        return identity
+
+    def _text(self, value: Any) -> str:
+        if isinstance(value, dict):
+            members = (f"{name!r}:{self._text(each)}" for name, each in sorted(value.items()) if each is not None)
+            return "{" + ",".join(members) + "}"
+        if isinstance(value, list | tuple):
+            return "[" + ",".join(map(self._text, value)) + "]"
+        if type(value) in (int, float, Decimal, Number):
+            text = f"{value:f}" if isinstance(value, Decimal) else str(value)
+            text = text.rstrip("0").removesuffix(".") if "." in text and "e" not in text.lower() else text
+            return f'"{text}"' if self._primary_key else text
+        return json.dumps(value) if isinstance(value, str) else repr(value)

@@ -1,0 +1,127 @@
+"""Commits a staged batch in the mode `latest`.
+
+A file that loses rows is rewritten once it has lost more than a share of them, and until then they are marked as
+deleted. Copy-on-write is the share 0.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from pyroaring import BitMap64
+
+from ...errors import JobError
+from . import layout
+from .formats import DataFile, FileLayout
+from .histories import Kind
+from .layout import RECENT, TableFile, packed, small_file_groups, version_of
+from .ordering import Order, Place
+from .plan import MERGE_ON_READ, TablePlan
+from .source import Batch
+from .state import State
+from .table import Table
+from .tasks import Input, Staged
+from .updates import Found, Updating, merge_notes
+
+log = logging.getLogger(__name__)
+
+NOTE_SECONDS = 86_400
+"""How long a change is remembered at least."""
+MAX_MARKED_SHARE = 0.25
+COSTLY_BYTES = 16 << 20
+"""The size of the files that a batch can rewrite for few of their rows before the job suggests merge-on-read."""
+
+
+def store_latest(
+    plan: TablePlan, table: Table, batch: Batch, version: int, files: FileLayout, state: State, staged: Sequence[Staged]
+) -> int:
+    """Replace the rows of the staged keys. Returns the number of omitted values that the table did not have."""
+    order, state = Order(batch.growths), _with_existing_notes(table, _with_key_columns(table, state, staged))
+    truncation = _last_truncation(order, state.truncation, staged)
+    # Only after reading to the end is it certain that no older record is still to come.
+    horizon = 0 if batch.complete_as_of is None else int((batch.complete_as_of - NOTE_SECONDS) * 1e6)
+    new, stored = [file for each in staged for file in each.files], table.format.files()
+    kinds: Mapping[Kind, Sequence[DataFile | TableFile]] = {
+        Kind.STORED: stored, Kind.NOTE: state.tombstones, Kind.PENDING: state.pending, Kind.NEW: new,
+    }  # fmt: skip
+    every = [(kind, file) for kind, some in kinds.items() for file in some]
+    numbers = {file: number for number, (_, file) in enumerate(every)}
+    prefixes = {prefix for each in staged for prefix in each.key_prefixes}
+    work = Updating(
+        table.reader, version, files.schema, every, order, truncation, truncation != state.truncation, prefixes,
+        plan.debezium, plan.registry, horizon,
+    )  # fmt: skip
+    searched = packed([*kinds[Kind.STORED], *kinds[Kind.NOTE]])
+    found = table.run([[numbers[file] for file in group] for group in searched], work.find)
+    (resolved,) = table.run([[file for each in found for file in each.files]], work.resolve)
+    rewritten, emptied, marked = _changed_files(table, files, stored, found, resolved.dropped)
+    added = packed([*(Input(file, resolved.dropped.get(numbers[file])) for file in new), *map(Input, resolved.patched)])
+    notes = _merged_notes(table, version, horizon, [*state.tombstones, *resolved.notes])
+    state = replace(state, tombstones=notes, pending=resolved.pending, truncation=truncation)
+    table.commit(version, files, state, [*packed(rewritten, layout.SMALL_BYTES), *added], emptied, marked)
+    for column, count in resolved.missing.items():
+        log.warning(
+            "table %s: Debezium omitted the column %s of %d rows, and there is no earlier value, so it is null; "
+            "unless that arrives late, take a new snapshot", table.format.name, column, count,
+        )  # fmt: skip
+    return resolved.missing.total()
+
+
+def _changed_files(
+    table: Table, files: FileLayout, stored: Sequence[DataFile], found: Sequence[Found], dropped: Mapping[int, BitMap64]
+) -> tuple[list[Input], list[DataFile], dict[DataFile, BitMap64]]:
+    """Divide the files that lose rows into those to rewrite, to remove, and to mark."""
+    chosen = table.state.options.get("updates")
+    share = MAX_MARKED_SHARE if chosen == MERGE_ON_READ and table.format.marks_rows and not files.replaces_all else 0
+    rewritten, emptied, marked, avoidable = [], [], {}, 0
+    for number, (before, truncated, count) in (item for each in found for item in each.deleted.items()):
+        file, rows = stored[number], before | truncated | dropped.get(number, BitMap64())
+        if len(rows) == count:
+            emptied.append(file)
+        elif len(rows) > max(len(before), share * count):
+            rewritten.append(Input(file, rows))
+            avoidable += file.size * (len(rows) <= MAX_MARKED_SHARE * count)
+        elif len(rows) > len(before):
+            marked[file] = rows
+    if avoidable > COSTLY_BYTES and chosen is None and not files.replaces_all:
+        table.notify(f"batches rewrite large files for few changed rows; --updates {MERGE_ON_READ} avoids that")
+    return sorted(rewritten, key=lambda each: repr(getattr(each.file, "partition", ()))), emptied, marked
+
+
+def _last_truncation(order: Order, last: Place | None, staged: Sequence[Staged]) -> Place | None:
+    for place in (place for each in staged for place in each.truncations):
+        if last is None or order.is_truncated(last, place):
+            last = place
+    return last
+
+
+def _with_key_columns(table: Table, state: State, staged: Sequence[Staged]) -> State:
+    """Remember the columns of the primary key. Raises `JobError` if they change, because no stored key would match."""
+    seen = {names for each in staged for names in each.key_columns}
+    seen |= set() if state.key_columns is None else {tuple(state.key_columns)}
+    if len(seen) > 1:
+        first, second, *_ = (", ".join(names) or "one column" for names in sorted(seen))
+        raise JobError(
+            f"table {table.format.name}: the primary key has changed between ({first}) and ({second}); "
+            "start a new table with -o startingOffsets=latest, and then take a new snapshot"
+        )
+    return replace(state, key_columns=min(seen, default=None))
+
+
+def _with_existing_notes(table: Table, state: State) -> State:
+    """Omit the notes that are gone, after a rollback beyond the retention or a catalog's removal of unknown files."""
+    existing = table.format.storage.listing(RECENT) if state.tombstones or state.pending else {}
+    notes, pending = ([file for file in some if file.path in existing] for some in (state.tombstones, state.pending))
+    if len(notes) + len(pending) < len(state.tombstones) + len(state.pending):
+        table.notify(f"files in {RECENT} are gone, so a record that is still late can bring back a deleted key")
+    return replace(state, tombstones=notes, pending=pending)
+
+
+def _merged_notes(table: Table, version: int, horizon: int, files: Sequence[TableFile]) -> list[TableFile]:
+    recent = {file for file in files if version_of(file.path) > horizon}
+    groups = small_file_groups(recent)
+    merged = table.run(groups, partial(merge_notes, table.format.storage, version, horizon))
+    return sorted(recent.difference(*groups).union(*merged))

@@ -1,0 +1,126 @@
+"""Moves the records of one topic or stream into its table, a batch at a time.
+
+Each step starts from the state in the table, so a retry is the same as a restart, and needs no special handling.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from pyarrow import fs
+
+from .... import Namespace
+from ....streams.internal import DataType
+from ...errors import OptionError
+from ...files import locate, reach
+from ...session import Connected
+from ...streaming.offsets import Offset
+from .batches import BatchWriter
+from .columns import NO_FIELDS
+from .decoding import DEAD_LETTER
+from .formats import TableFormat
+from .plan import LATEST, TablePlan, TableReport
+from .source import End, Source, read_options
+from .table import Table
+from .tasks import RunTasks
+
+CLEANING_SECONDS = 60.0
+
+
+class Pipeline:
+    """A source and its tables. `shared` says that a pattern has selected it."""
+
+    def __init__(
+        self, plan: TablePlan, declared: DataType, run: RunTasks, on_progress: Callable[[], None], *, shared: bool
+    ) -> None:
+        self.plan, self.report, self.succeeded = plan, TableReport(), 0.0
+        self._reads, self._on_progress, self._next_cleaning = read_options(plan), on_progress, 0.0
+        self._end: End | None = None
+        """Where a job that runs once stops."""
+        self._source: Source | None = None
+        job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
+        self._table, letters = Table(_format(plan, plan.table), plan, job, NO_FIELDS if shared else declared, run), None
+        if plan.dead_letters is not None:
+            if locate(plan.dead_letters).name == locate(plan.table).name:
+                raise OptionError("the dead letters need a table of their own")
+            job = {"source": plan.source, "mode": "dead letters"}
+            letters = Table(_format(plan, plan.dead_letters), plan, job, DEAD_LETTER, run)
+        self._tables = list(filter(None, (self._table, letters)))
+        self._writer = BatchWriter(plan, declared, self._table, letters, shared)
+
+    def reset(self) -> None:
+        """Make the next step start as after a restart."""
+        self._source = None
+
+    def _start(self, connected: Connected[Namespace]) -> Source:
+        plan = self.plan
+        if self._end is None:  # also fails for a missing source, before a table is created
+            self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
+        for table in self._tables:
+            table.load()
+        self._writer.decoding()
+        for table in self._tables:
+            table.discard_attempts()
+            table.configure()
+        subscriber = self._reads.source_id or self._table.state.subscriber or _subscriber(self._table.format)
+        self.report = replace(self.report, subscriber=subscriber)
+        aligned = plan.debezium and plan.mode == LATEST
+        return Source(connected, self._reads, subscriber, None if plan.follow else self._end, aligned=aligned)
+
+    def step(self, connected: Connected[Namespace]) -> bool:
+        """Store the next batch, if there is one. Returns whether another one is ready."""
+        if self._source is None:
+            self._source = self._start(connected)
+        else:
+            self._table.load()
+            self._table.configure()
+        self._writer.finish()
+        source, stored = self._source, self._table.state.offset
+        reached = source.initial_offset() if stored is None else Offset.from_json(stored)
+        source.release(reached)
+        batch = source.next_batch(reached)
+        if batch is not None:
+            source.release(reached.start_for(batch.end))  # subscribes to new partitions
+            self._update(lag=source.lag(reached))
+            result, reached = self._writer.store(batch, self.report.subscriber), batch.end
+            totals = {name: getattr(self.report, name) + value for name, value in result._asdict().items()}
+            self.report = replace(self.report, batches=self.report.batches + 1, **totals)
+            source.release(reached)
+            self._writer.finish()
+        self.succeeded = time.time()
+        self._update(lag=source.lag(reached))
+        return batch is not None and batch.complete_as_of is None
+
+    def _update(self, *, lag: int) -> None:
+        self.report = replace(self.report, lag=lag, files=self._table.format.file_count())
+        self._on_progress()
+
+    def clean(self, *, now: bool) -> None:
+        """Delete the files that have expired, `now` or if that is due."""
+        if now or time.monotonic() >= self._next_cleaning:
+            self._next_cleaning = time.monotonic() + CLEANING_SECONDS
+            for table in self._tables:
+                table.clean()
+
+
+def _format(plan: TablePlan, table: str) -> TableFormat:
+    if plan.catalog is None:
+        files, root = reach(table)
+        other = "metadata/version-hint.text" if plan.format == "delta" else "_delta_log"
+        if files.get_file_info(f"{root}/{other}").type != fs.FileType.NotFound:
+            raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+    if plan.format == "delta":
+        from .delta import DeltaFormat
+
+        return DeltaFormat(table)
+    from .iceberg import IcebergFormat
+
+    return IcebergFormat(table, plan.catalog)
+
+
+def _subscriber(table: TableFormat) -> str:
+    """Derive the subscriber's name from the table's location, so that a failed first run leaves no other behind."""
+    return f"table-{hashlib.sha256(locate(table.storage.location).name.encode()).hexdigest()[:12]}"

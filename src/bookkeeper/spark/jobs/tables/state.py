@@ -1,0 +1,63 @@
+"""What the job remembers with each version of a table (spec streams §18.9)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from ....record_format import RecordFormat, Style
+from ...errors import JobError
+from .layout import TableFile
+from .ordering import Place
+
+
+@dataclass(frozen=True)
+class State:
+    """The state of a table. Columns are named by their dotted paths."""
+
+    job: Mapping[str, Any]
+    """The arguments that must not change between runs."""
+    subscriber: str = ""
+    offset: Mapping[str, Any] | None = None
+    """The position after the table's rows, in the JSON of a streaming query's offset."""
+    large: Sequence[str] = ()
+    """The value of `Columns.large`."""
+    tombstones: Sequence[TableFile] = ()
+    """The files of notes on recent changes."""
+    dead_letters: Sequence[TableFile] = ()
+    """The staged dead letters of this version's batch, unless it is known that their table has them."""
+    delivered: Sequence[str] = ()
+    """In a dead-letter table: the staged files that were appended last."""
+    v: int = 2
+    """Release 0.4.0 wrote version 1, without the following fields, and stops at version 2."""
+    legacy: bool = False
+    """Whether release 0.4.0 has stored rows, whose types then stay."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """The last value of each option that changes the table. It is applied again only if it differs."""
+    inferred: Sequence[str] = ()
+    """The value of `Targets.inferred`."""
+    untyped: Sequence[str] = ()
+    """The elements that are `string` only until they get their first value."""
+    key_columns: Sequence[str] | None = None
+    truncation: Place | None = None
+    pending: Sequence[TableFile] = ()
+    """The rows of key changes whose other half has not arrived."""
+    spare_files: int = 0
+    """How many files can be added before a partition may have too many small ones."""
+    replaying: bool = False
+    """Whether records are read again after a rollback, so that their dead letters may exist."""
+
+
+_ADDED = (
+    "legacy",
+    "options",
+    "inferred",
+    "untyped",
+    "key_columns",
+    "truncation",
+    "pending",
+    "spare_files",
+    "replaying",
+)
+STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=2)

@@ -1,0 +1,94 @@
+"""Reads and writes the files of a table, in the driver and in tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import fs
+
+from ...files import make_directory, make_durable, open_files
+
+
+class Storage:
+    """A table's folder. Paths are relative to it, unless they are absolute or URIs.
+
+    `properties` are those of an Iceberg table's `FileIO`. Without them, the Spark session's settings apply.
+    """
+
+    def __init__(self, location: str, properties: Mapping[str, Any] | None = None) -> None:
+        self.location, self.properties = location, properties
+        self._opened: tuple[fs.FileSystem, str] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Storage, (self.location, self.properties)
+
+    def _connect(self, location: str) -> tuple[fs.FileSystem, str]:
+        if self.properties is None:
+            return open_files(location)
+        from pyiceberg.io.pyarrow import PyArrowFileIO
+
+        io = PyArrowFileIO(dict(self.properties))
+        scheme, host, path = io.parse_location(location, io.properties)
+        return fs.LocalFileSystem() if scheme == "file" else io.fs_by_scheme(scheme, host), path
+
+    def locate(self, path: str) -> tuple[fs.FileSystem, str]:
+        if is_absolute(path):
+            return self._connect(path)
+        files, root = self._opened = self._opened or self._connect(self.location)
+        return files, f"{root}/{path}"
+
+    def relative(self, uri: str) -> str:
+        """Return the path of a file, whichever way another program has spelled the table's location."""
+        if uri.startswith(f"{self.location}/"):
+            return uri[len(self.location) + 1 :]
+        root, path = self.locate("")[1].lstrip("/"), uri.split(":/", 1)[-1].lstrip("/")
+        return path.removeprefix(root) if is_absolute(uri) and path.startswith(root) else uri
+
+    def open(self, path: str) -> pa.NativeFile:
+        files, full = self.locate(path)
+        return files.open_input_file(full)
+
+    def read(self, path: str) -> bytes:
+        with self.open(path) as source:
+            return bytes(source.read())
+
+    @contextmanager
+    def create(self, path: str, *, durable: bool = True) -> Iterator[pa.NativeFile]:
+        files, full = self.locate(path)
+        make_directory(files, full.rpartition("/")[0])
+        with files.open_output_stream(full) as sink:
+            yield sink
+        if durable:
+            make_durable(files, full)
+
+    def write(self, path: str, data: bytes, *, durable: bool = True) -> None:
+        with self.create(path, durable=durable) as sink:
+            sink.write(data)
+
+    def sync(self, path: str) -> None:
+        make_durable(*self.locate(path))
+
+    def info(self, path: str) -> fs.FileInfo:
+        files, full = self.locate(path)
+        return files.get_file_info(full)
+
+    def listing(self, folder: str) -> dict[str, float]:
+        """Return the files of a folder, with their modification times."""
+        files, full = self.locate(folder)
+        found = files.get_file_info(fs.FileSelector(full, allow_not_found=True))
+        return {f"{folder}/{file.base_name}": file.mtime_ns / 1e9 for file in found if file.is_file}
+
+    def delete(self, paths: Iterable[str]) -> None:
+        """Delete files, except those outside the folder, which another table may share."""
+        for path in paths:
+            if not is_absolute(path) and ".." not in path.split("/"):
+                files, full = self.locate(path)
+                with suppress(FileNotFoundError):
+                    files.delete_file(full)
+
+
+def is_absolute(path: str) -> bool:
+    return path.startswith("/") or path.partition("/")[0].endswith(":")

@@ -1,0 +1,365 @@
+"""The tasks that decide, in the mode `latest`, which stored and staged rows a batch drops.
+
+`find` tasks read only the record columns of the table, and report the rows of the batch's keys. One `resolve` task then
+compares those with the batch. Whether a dropped row is marked or its file rewritten makes no difference here.
+
+Beside the table, *notes* remember recent deletions and source positions, so that a late record finds its place.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+from pyroaring import BitMap64
+
+from ....streams.internal import arrow_type, struct_of
+from .columns import (
+    DELETED,
+    HEADERS,
+    HEADERS_TYPE,
+    KEY,
+    OFFSET,
+    PARTITION,
+    RECORD_COLUMNS,
+    TIMESTAMP,
+    TXID,
+    children_of,
+    column_type,
+    conformed,
+    schema_of,
+)
+from .decoding import CHANGE, REKEYED, UNAVAILABLE, VALUE
+from .formats import DataFile
+from .histories import Histories, Kind, Origins, Version
+from .keys import Keys
+from .layout import RECENT, TableFile, new_name, version_of
+from .ordering import POSITION, SOURCE, Order, Place, places
+from .registry import connected
+from .rows import RowReader, read_parquet, read_staged, with_members, write_staged
+from .storage import Storage
+from .tasks import IDENTITY, ROWS, row_groups, staged_path
+
+ORIGINS, SEEN, KIND, FILE, ROW = "origins", "seen", "kind", "file", "row"
+PATCH_ROWS = 1024
+LATE_SECONDS, MAX_LATE_ROWS = 600, 1000
+_RECORD = schema_of(struct_of((name, RECORD_COLUMNS[name]) for name in (KEY, PARTITION, OFFSET, TIMESTAMP, TXID)))
+NOTE = pa.schema([*_RECORD, *SOURCE, (ORIGINS, pa.string()), (SEEN, pa.int64())])
+"""`SEEN` is the version that wrote the note. The notes of release 0.4.0 lack most columns, and are all deletions."""
+_PENDING = pa.unify_schemas([NOTE, CHANGE, pa.schema({IDENTITY: pa.binary()})])
+_VERSION = pa.schema([*_PENDING, (KIND, pa.int8()), (FILE, pa.int32()), (ROW, pa.int64())])
+
+
+class Found(NamedTuple):
+    """The result of a `find` task."""
+
+    files: list[TableFile]
+    deleted: dict[int, tuple[BitMap64, BitMap64, int]]
+    """For each data file that may change: its marked rows, its truncated rows, and the number of all rows."""
+
+
+class Resolved(NamedTuple):
+    """The result of the `resolve` task."""
+
+    dropped: dict[int, BitMap64]
+    patched: list[TableFile]
+    """Staged rows that have their omitted values. They replace dropped ones."""
+    notes: list[TableFile]
+    pending: list[TableFile]
+    missing: Counter[str]
+    """How many omitted values of each column were not found."""
+
+
+@dataclass(frozen=True)
+class Updating:
+    """The tasks of one batch. They refer to a file by its index in `files`."""
+
+    reader: RowReader
+    version: int
+    schema: pa.Schema
+    """The table's columns after the batch."""
+    files: Sequence[tuple[Kind, DataFile | TableFile]]
+    order: Order
+    truncation: Place | None
+    truncates: bool
+    """Whether the truncation is new, and so applies to stored rows."""
+    key_prefixes: set[bytes]
+    primary_key: bool
+    registry: Mapping[str, str] | None
+    horizon: int
+    """Pending rows that were seen before this version are forgotten."""
+
+    def _of(self, *kinds: Kind) -> Iterator[tuple[int, Any]]:
+        return ((number, file) for number, (kind, file) in enumerate(self.files) if kind in kinds)
+
+    def _versions(self, number: int, rows: pa.RecordBatch, numbers: np.ndarray) -> pa.RecordBatch:
+        own = {KIND: np.full(len(rows), self.files[number][0], np.int8), FILE: np.full(len(rows), number), ROW: numbers}
+        return conformed(pa.record_batch(children_of(rows.to_struct_array()) | own), _VERSION)
+
+    def find(self, unit: Sequence[int]) -> Found:
+        """Find the batch's keys in these data files and notes."""
+        storage, found, deleted = self.reader.storage, list[pa.RecordBatch](), {}
+        batches = [
+            each for _, file in self._of(Kind.NEW, Kind.PENDING) for each in read_staged(storage, file, (KEY, IDENTITY))
+        ]
+        wanted = {
+            name: pc.unique(pa.chunked_array([each[name] for each in batches], pa.binary())) for name in (KEY, IDENTITY)
+        }
+        with connected(self.registry) as registry:
+            keys = Keys(registry, primary_key=self.primary_key)
+            for _, file in self._of(Kind.PENDING):
+                for each in read_staged(storage, file, [KEY]):
+                    keys.identities(each[KEY])
+            prefixes = self.key_prefixes | keys.prefixes
+            for number in unit:
+                file, marked, truncated, count, before = self.files[number][1], BitMap64(), BitMap64(), 0, len(found)
+                if stored := isinstance(file, DataFile):
+                    marked = file.deleted(storage)
+                rows = (
+                    self.reader.record_columns(file, _RECORD.names)
+                    if isinstance(file, DataFile)
+                    else read_notes(storage, file)
+                )
+                for start, batch, gone in with_members(_combined(rows), marked):
+                    count += len(batch)
+                    if stored and self.truncates:
+                        truncated.update((np.flatnonzero((cut := self._truncated(batch)) & ~gone) + start).tolist())
+                        gone |= cut
+                    hits, identities = _matching(batch[KEY], ~gone, wanted, keys, prefixes)
+                    if len(hits):
+                        found.append(
+                            self._versions(number, batch.take(hits).append_column(IDENTITY, identities), hits + start)
+                        )
+                if stored and (truncated or len(found) > before):
+                    deleted[number] = marked, truncated, count
+        return Found(write_staged(storage, staged_path(self.version), found, _VERSION), deleted)
+
+    def _truncated(self, rows: pa.RecordBatch) -> np.ndarray:
+        assert self.truncation is not None
+        noted: dict[tuple[int, ...], Place] = {}
+        for _, file in self._of(Kind.NOTE):
+            for notes in _combined(read_notes(self.reader.storage, file)):
+                noted |= {place[:3]: place for place in places(notes.filter(pc.is_in(notes[KEY], rows[KEY])))}
+        every = (noted.get(place[:3], place) for place in places(conformed(rows, NOTE)))
+        return np.fromiter((self.order.is_truncated(place, self.truncation) for place in every), bool, len(rows))
+
+    def resolve(self, found: Sequence[TableFile]) -> Resolved:
+        """Keep the last version of each key."""
+        storage = self.reader.storage
+        batches = [batch for file in found for batch in read_staged(storage, file)]
+        for number, file in self._of(Kind.NEW, Kind.PENDING):
+            for start, batch, _ in with_members(read_staged(storage, file, _VERSION.names), BitMap64()):
+                batches.append(self._versions(number, batch, np.arange(start, start + len(batch))))
+        versions = pa.Table.from_batches(batches, _VERSION).combine_chunks()
+        kept, groups = _last_of_simple_keys(versions, every=self.truncation is not None)
+        deleted = versions[DELETED].fill_null(False).to_numpy()
+        noted = versions.filter(kept & (deleted | versions[POSITION].is_valid().to_numpy())).drop_columns(SEEN)
+        noted = noted.append_column(SEEN, pa.array(np.full(len(noted), self.version)))
+        replay = _Replay(self, versions, groups)
+        kept = kept & ~deleted
+        kept[replay.kept] = True
+        lost = versions.select([FILE, ROW]).filter(~kept).group_by(FILE, use_threads=False).aggregate([(ROW, "list")])
+        dropped = {
+            file.as_py(): BitMap64(rows.values.to_numpy().tolist())
+            for file, rows in zip(lost[FILE], lost[f"{ROW}_list"], strict=True)
+        }
+        notes = write_notes(storage, self.version, [*noted.to_batches(), *replay.described(replay.noted).to_batches()])
+        patched = replay.write(replay.patched, staged_path(self.version), durable=False)
+        pending = replay.write(replay.pending, f"{RECENT}/{new_name(self.version)}.{ROWS}", durable=True)
+        return Resolved(dropped, patched, notes, pending, replay.missing)
+
+
+def _combined(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Yield few large batches, because each search for keys builds a hash table."""
+    return (batch for group in row_groups(batches) for batch in group.combine_chunks().to_batches())
+
+
+def _matching(
+    stored: pa.Array, live: np.ndarray, wanted: Mapping[str, pa.Array], keys: Keys, prefixes: set[bytes]
+) -> tuple[np.ndarray, pa.Array]:
+    """Return the indices and identities of the wanted keys. Keys with the batch's only schema are compared as bytes."""
+    likely = pc.is_in(stored, wanted[KEY])
+    if prefixes:
+        likely = pc.or_(likely, len(prefixes) > 1 or pc.invert(pc.starts_with(stored, min(prefixes))))
+    indices = np.flatnonzero(likely.fill_null(False).to_numpy(zero_copy_only=False) & live)
+    identities = keys.identities(stored.take(indices))
+    hits = pc.is_in(identities, wanted[IDENTITY]) if prefixes else identities.is_valid()
+    return indices[hits.to_numpy(zero_copy_only=False)], identities.filter(hits)
+
+
+def _last_of_simple_keys(versions: pa.Table, *, every: bool) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]:
+    """Select the last version of each key that has only whole rows in one partition, where offsets decide.
+
+    Also returns the indices of the other keys' versions, or of `every` key's, with a number for each one's key.
+    """
+    keys = versions[IDENTITY].combine_chunks().dictionary_encode().indices.to_numpy()
+    kinds, partitions, txids, offsets = (
+        versions[name].fill_null(-1).to_numpy() for name in (KIND, PARTITION, TXID, OFFSET)
+    )
+    order = np.lexsort((offsets, txids, kinds, keys))
+    last = order[np.diff(keys[order], append=-1) != 0]
+    special = (partitions != partitions[last][keys]) | every
+    lone_rows = (np.bincount(keys)[keys] == 1) & ~versions[DELETED].fill_null(True).to_numpy()
+    special |= versions[POSITION].is_valid().to_numpy() & ~lone_rows
+    for name in UNAVAILABLE, ORIGINS:
+        special |= versions[name].is_valid().to_numpy()
+    replayed, kept = np.zeros(len(last), bool), np.zeros(len(keys), bool)
+    replayed[keys[special]] = True
+    kept[last[~replayed]] = True
+    others = order[replayed[keys[order]]]
+    return kept, (others, keys[others])
+
+
+Outcome = tuple[Version, Origins]
+
+
+class _Replay:
+    """Replays the histories of keys, and builds the rows and the notes that result."""
+
+    def __init__(self, batch: Updating, versions: pa.Table, groups: tuple[np.ndarray, np.ndarray]) -> None:
+        self._batch, self._versions = batch, versions
+        self.kept: list[int] = []
+        self.patched: list[Outcome] = []
+        self.noted: list[Outcome] = []
+        self.pending: list[Outcome] = []
+        self.missing: Counter[str] = Counter()
+        histories = Histories(batch.order, batch.truncation)
+        keys = groupby(zip(groups[1].tolist(), self._read(groups[0]), strict=True), itemgetter(0))
+        replayed = [histories.replay([each for _, each in own]) for _, own in keys]
+        results = [(last, histories.linked(origins)) for last, origins in replayed if last is not None]
+        for last, origins in results:
+            self._add(last, origins)
+        self._set_aside(histories, results)
+
+    def _set_aside(self, histories: Histories, results: Sequence[Outcome]) -> None:
+        """Keep the halves of unfinished key changes, and for a short while the rows that a late record can affect."""
+        batch, recent = self._batch, list[Outcome]()
+        old_rows = [(row, histories.linked(origins)) for row, origins in histories.old_rows.values() if row.rekeyed]
+        for row, origins in old_rows:
+            if row.place.position in histories.claimed and origins.own.holder and not _is_waiting(origins):
+                recent.append((row, origins))
+            elif row.seen > batch.horizon:
+                self.pending.append((row, origins))
+        if any(self._versions[name].null_count < len(self._versions) for name in (UNAVAILABLE, ORIGINS)):
+            for row, origins in (each for each in histories.overtaken if each[0].place.position is not None):
+                row.seen = row.seen if row.kind == Kind.PENDING else batch.version
+                recent.append((row, histories.linked(origins)))
+        recent = [each for each in recent if each[0].seen > batch.version - LATE_SECONDS * 1e6]
+        self.pending += heapq.nlargest(MAX_LATE_ROWS, recent, key=lambda each: each[0].seen)
+        kept = {row.place.position for row, _ in self.pending if row.deleted}
+        for row, origins in results:
+            links = {each.place.position for each in origins.carried.values() if each.linked and each.place}
+            if links & kept or (_is_waiting(origins) and row.seen > batch.horizon):
+                self.pending.append((row, origins))
+
+    def _read(self, numbers: np.ndarray) -> Iterator[Version]:
+        for start in range(0, len(numbers), 1 << 16):
+            rows = self._versions.take(some := numbers[start : start + (1 << 16)])
+            deleted = rows[DELETED].fill_null(pc.equal(rows[KIND], int(Kind.NOTE)))
+            others = deleted, rows[REKEYED], rows[UNAVAILABLE], rows[ORIGINS], rows[SEEN].fill_null(self._batch.version)
+            yield from map(
+                Version, some.tolist(), rows[KIND].to_pylist(), places(rows), *(each.to_pylist() for each in others)
+            )
+
+    def _add(self, last: Version, origins: Origins) -> None:
+        holders = {each.holder for each in origins.carried.values()}
+        if last.kind == Kind.NEW:
+            self.missing.update(name for name, each in origins.carried.items() if each.holder is None)
+        if (last.kind == Kind.NEW or origins != Origins.stored_in(last)) and (
+            last.deleted or holders or origins.deletion or last.place.position is not None
+        ):
+            self.noted.append((last, origins))
+        if not last.deleted:
+            if holders <= {last} or (last.kind == Kind.NEW and holders == {None}):
+                self.kept.append(last.number)
+            else:
+                self.patched.append((last, origins))
+
+    def described(self, outcomes: Sequence[Outcome], *, renewed: bool = True) -> pa.Table:
+        """Return the versions with their new source positions and origins."""
+        rows = self._versions.take(np.array([version.number for version, _ in outcomes], np.int64))
+        changed = {name: [getattr(version.place, name) for version, _ in outcomes] for name in SOURCE.names}
+        changed[ORIGINS] = [
+            each.encode() if each.carried or each.deletion or not renewed else None for _, each in outcomes
+        ]
+        changed[SEEN] = [self._batch.version if renewed else version.seen for version, _ in outcomes]
+        return pa.table({name: changed.get(name, rows[name]) for name in _PENDING.names}, _PENDING)
+
+    def write(self, outcomes: Sequence[Outcome], path: str, *, durable: bool) -> list[TableFile]:
+        """Stage whole rows, with each value from the row that holds it."""
+        reader = self._batch.reader
+        plain = schema_of(column_type(pa.struct(self._batch.schema)))
+        values = pa.struct(each for each in plain if each.name not in reader.names.values())
+        held = self._fetch({each.holder for _, row in outcomes for each in (row.own, *row.carried.values())}, plain)
+
+        def column(some: Sequence[Outcome], field: pa.Field) -> pa.Array:
+            parts = (held.get(origins.of(field.name).holder) for _, origins in some)
+            return pa.concat_arrays(
+                [part[0][field.name].slice(part[1], 1) if part else pa.nulls(1, field.type) for part in parts]
+            )
+
+        def batches() -> Iterator[pa.RecordBatch]:
+            for start in range(0, len(outcomes), PATCH_ROWS):
+                some = outcomes[start : start + PATCH_ROWS]
+                (rows,) = self.described(some, renewed=False).combine_chunks().to_batches()
+                children = [column(some, field) for field in values]
+                rows = rows.append_column(VALUE, pa.Array.from_buffers(values, len(some), [None], children=children))
+                if HEADERS in reader.names:
+                    rows = rows.append_column(HEADERS, column(some, plain.field(reader.names[HEADERS])))
+                yield rows
+
+        schema = pa.schema([*_PENDING, (VALUE, values), (HEADERS, arrow_type(HEADERS_TYPE))])
+        return write_staged(reader.storage, path, batches(), schema, durable=durable)
+
+    def _fetch(self, holders: set[Version | None], schema: pa.Schema) -> dict[Version | None, tuple[Any, int]]:
+        """Read these rows. Returns the columns that have each, and its index in them."""
+        wanted: dict[int, dict[int, Version]] = defaultdict(dict)
+        files, rows = self._versions[FILE].to_numpy(), self._versions[ROW].to_numpy()
+        for each in filter(None, holders):
+            wanted[int(files[each.number])][int(rows[each.number])] = each
+        found: dict[Version | None, tuple[Any, int]] = {}
+        for number, own in wanted.items():
+            for start, batch, members in with_members(
+                self._batch.reader.rows(self._batch.files[number][1]), BitMap64(list(own))
+            ):
+                columns = children_of(conformed(batch.filter(members), schema).to_struct_array())
+                found |= {
+                    own[start + row]: (columns, index) for index, row in enumerate(np.flatnonzero(members).tolist())
+                }
+        return found
+
+
+def _is_waiting(origins: Origins) -> bool:
+    return any(each.linked and each.holder is None for each in origins.carried.values())
+
+
+def read_notes(storage: Storage, file: TableFile) -> Iterator[pa.RecordBatch]:
+    for notes in read_parquet(storage, file.path, NOTE):
+        yield notes.set_column(NOTE.get_field_index(SEEN), SEEN, notes[SEEN].fill_null(version_of(file.path)))
+
+
+def write_notes(storage: Storage, version: int, batches: Iterable[pa.RecordBatch]) -> list[TableFile]:
+    """Write a durable file of notes, unless there are none."""
+    groups = row_groups(conformed(each, NOTE) for each in batches)
+    if (first := next(groups, None)) is None:
+        return []
+    with storage.create(path := f"{RECENT}/{new_name(version)}.parquet") as sink:
+        with pq.ParquetWriter(sink, NOTE, store_schema=False) as writer:
+            for group in chain([first], groups):
+                writer.write_table(group)
+        return [TableFile(path, sink.tell())]
+
+
+def merge_notes(storage: Storage, version: int, horizon: int, files: Sequence[TableFile]) -> list[TableFile]:
+    """Write the notes of several files to one, without those that were seen before `horizon`."""
+    batches = (batch for file in files for batch in read_notes(storage, file))
+    return write_notes(storage, version, (each.filter(pc.greater(each[SEEN], horizon)) for each in batches))

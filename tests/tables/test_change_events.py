@@ -1,0 +1,148 @@
+"""Change events that arrive late, twice or incomplete."""
+
+import base64
+import json
+import random
+from decimal import Decimal
+
+import pytest
+
+from bookkeeper.spark.errors import JobError
+from tests.support.scale import scaled
+from tests.support.tables import rows
+
+OMITTED = "__debezium_unavailable_value"
+NEW_KEY = [("__debezium.newkey", b"")]
+OPTIONS = {"mode": "latest", "debezium": True}
+
+
+def event(op, lsn, committed=0, **row):
+    return {"op": op, "after": row or None, "source": {"lsn": lsn, "ts_ms": committed}}
+
+
+def wrapped(**fields):
+    """Return Connect's JSON for fields that are pairs of a schema and a value."""
+    schema = {"type": "struct", "fields": [kind | {"field": name} for name, (kind, _) in fields.items()]}
+    return json.dumps({"schema": schema, "payload": {name: value for name, (_, value) in fields.items()}}).encode()
+
+
+def test_a_truncation_removes_exactly_the_rows_with_an_earlier_position(pipeline):
+    for partition, records in (
+        (1, [("before", event("c", 1, n=1)), ("after", event("c", 6, n=6))]),
+        (0, [(None, event("t", 5))]),
+        (0, [("late", event("c", 2, n=2)), ("last", event("c", 7, n=7)), (None, event("t", 5))]),
+    ):
+        pipeline.send(*records, partition=partition)
+        pipeline.run(**OPTIONS)
+    assert pipeline.rows("n") == [(6,), (7,)]
+
+
+def test_a_database_whose_log_starts_again_is_not_taken_for_late(delta):
+    delta.send((None, event("t", 500), (), 1000), ("a", event("c", 600, n=1), (), 1000))
+    delta.run(**OPTIONS)
+    delta.send(("a", event("u", 1, 3_600_000, n=2)), ("b", event("c", 2, 3_600_000, n=3)))
+    delta.run(**OPTIONS)
+    assert delta.rows("n") == [(2,), (3,)]
+
+
+def test_a_transaction_that_was_open_during_a_snapshot_is_applied(delta):
+    delta.send(("a", event("r", 9, n=1)), ("a", event("u", 8, n=2)))
+    delta.run(**OPTIONS)
+    assert delta.rows("n") == [(2,)]
+
+
+def test_an_omitted_value_is_reported_and_filled_in_when_it_arrives(delta, caplog):
+    delta.send(("a", event("u", 3, n=3, body=OMITTED, sizes=list(OMITTED.encode()))))
+    assert delta.run(**OPTIONS).unavailable_values == 2
+    assert "omitted the column body" in caplog.text
+    for lsn in 1, 2:
+        delta.send(("a", event("u", lsn, n=lsn, body=f"text {lsn}", sizes=[lsn])), partition=1)
+        delta.run(**OPTIONS)
+        assert delta.rows("n, body, sizes") == [(3, f"text {lsn}", [lsn])]
+
+
+def test_the_placeholder_is_ordinary_text_in_other_records(delta):
+    delta.send_values({"body": "first"}, {"body": OMITTED})
+    delta.run(mode="latest")
+    assert delta.rows("body") == [(OMITTED,)]
+
+
+def test_a_primary_key_may_be_renamed_but_not_extended(delta):
+    number, text = ({"type": "int32"}, 1), ({"type": "string"}, "1")
+    delta.send((wrapped(id=number), event("c", 1, n=1)), (wrapped(code=text), event("u", 2, n=2)))
+    delta.run(maxRecordsPerTrigger=1, **OPTIONS)
+    delta.send((wrapped(code=text, shard=number), event("u", 3, n=3)))
+    with pytest.raises(JobError, match="the primary key has changed"):
+        delta.run(**OPTIONS)
+    assert delta.rows("n") == [(2,)]
+
+
+def test_extreme_and_declared_values_of_connect(pipeline):
+    parts = [{"field": "scale", "type": "int32"}, {"field": "value", "type": "bytes"}]
+    variable = {"type": "struct", "name": "io.debezium.data.VariableScaleDecimal", "fields": parts}
+    value = wrapped(
+        never=({"type": "int64", "name": "io.debezium.time.Timestamp"}, 9223372036825200000),
+        ides=({"type": "string", "name": "io.debezium.time.ZonedTimestamp"}, "-0043-03-15T00:00:00.000000Z"),
+        due=({"type": "int32", "name": "io.debezium.time.Date"}, 2146033979),
+        closes=({"type": "int64", "name": "io.debezium.time.MicroTime"}, 86_400_000_000),
+        rate=(variable, {"scale": 2, "value": base64.b64encode(b"\x04\xe2").decode()}),
+        seen=({"type": "int64"}, 86_400),
+    )
+    pipeline.send_values(value, value.replace(b"2146033979", b'"soon"'))
+    declared = {"schema": "rate decimal(6,3), seen timestamp", "epoch_unit": "s"}
+    assert pipeline.run(partition_by="day(never)", dead_letters=pipeline.letters, **declared).dead_letters == 1
+    assert pipeline.rows("year(never), ides::date::text, year(due) > 9999, closes, rate, day(seen)") == [
+        (294247, "0044-03-15 (BC)", True, "24:00:00", Decimal("12.5"), 2)
+    ]
+
+
+def database_log(dice, count):
+    """Return the records of each change to a table with few keys, and its rows at the end."""
+    table, log = {}, []
+    for lsn in range(1, count):
+        key, other, chance = str(dice.randrange(6)), str(dice.randrange(6)), dice.random()
+        changed = {name: f"{name}{lsn}" for name in "ab" if key not in table or dice.random() < 0.2} | {"n": lsn}
+        sent = dict.fromkeys("ab", OMITTED) | changed
+        if chance < 0.02:
+            table.clear()
+            log.append([(None, event("t", lsn))])
+        elif key in table and chance < 0.2:
+            del table[key]
+            log.append([(key, event("d", lsn)), (key, None)])
+        elif key in table and other not in table:
+            table[other] = table.pop(key) | changed
+            log.append([(key, event("d", lsn), NEW_KEY), (key, None), (other, event("c", lsn, **sent))])
+        else:
+            log.append([(key, event("u" if key in table else "c", lsn, **sent))])
+            table[key] = table.get(key, {}) | changed
+    return log, table
+
+
+def test_a_key_change_gets_the_values_of_an_old_key_that_was_overtaken(delta):
+    for partition, records in (
+        (0, [("a", event("c", 1, body="first")), ("b", event("c", 2, body="second"))]),
+        (1, [("a", event("c", 4, body="third")), ("x", event("c", 3, body=OMITTED))]),
+        (1, [("b", event("d", 6), NEW_KEY), ("y", event("c", 6, body=OMITTED))]),
+        (0, [("a", event("d", 3), NEW_KEY), ("b", event("u", 5, body="late"))]),
+    ):
+        delta.send(*records, partition=partition)
+        delta.run(**OPTIONS)
+    assert dict(delta.rows("_key, body")) == {b"a": "third", b"x": "first", b"y": "late"}
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, scaled(10, 200)))])
+def test_partitions_may_lag_while_the_connector_repeats_events_and_keys_move(delta, seed):
+    dice = random.Random(seed)
+    (log, expected), queues, at, salt = database_log(dice, 40), ([], []), 0, 0
+    while at < len(log):
+        for record in log[at]:
+            queues[random.Random(f"{record[0]} {salt}").randrange(2)].append(record)
+        at = max(0, at - dice.randrange(12)) if dice.random() < 0.05 else at + 1
+        salt += seed % 2 and dice.random() < 0.05
+    while any(queues):
+        partition, count = dice.choice([n for n in (0, 1) if queues[n]]), dice.randrange(1, 12)
+        delta.send(*queues[partition][:count], partition=partition)
+        del queues[partition][:count]
+        if dice.random() < 0.7 or not any(queues):
+            delta.run(schema="a string, b string, n bigint", **OPTIONS)
+    assert dict(rows(delta.table, "decode(_key), {'a': a, 'b': b, 'n': n}")) == expected
