@@ -89,7 +89,7 @@ CASES = {
         {"pairs": 2, "seconds": 4.0, "scale": 1.0},
     ),
     "topics": Case("connector.topics", "the Spark connector against Spark's for Kafka", {"pairs": 3, "scale": 1.0}),
-    "table": Case("connector.table", "CPU time and driver memory of the job to-table", {"pairs": 3, "scale": 1.0}),
+    "table": Case("connector.table", "CPU time, bytes and memory of the job to-table", {"pairs": 3, "scale": 1.0}),
     "ingest": Case("connector.ingest", "CPU time and worker memory of Spark ingest", {"pairs": 3, "mb": [100, 1000]}),
     "volume": Case("connector.volume", "write and verify a large stream with Spark", {"gb": 10.0}),
 }
