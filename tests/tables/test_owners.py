@@ -71,12 +71,13 @@ def test_a_rollback_to_before_a_replaced_column_stops_the_job(iceberg):
     before = version(iceberg)
     step(iceberg, ("b", {"n": 0.5}))
     after = version(iceberg)
+    owned(iceberg).update_schema().rename_column("n", "m").commit()
     roll_back(iceberg, before)
     with pytest.raises(JobError, match="make a later snapshot current"):
         step(iceberg, ("c", {"n": 2}), history=0)
     roll_back(iceberg, after)
     iceberg.run(mode="latest")
-    assert iceberg.rows("n") == [(1,), (0.5,), (2,)]
+    assert iceberg.rows("m") == [(1,), (0.5,), (2,)]
 
 
 @pytest.mark.parametrize(
@@ -138,6 +139,15 @@ def test_renamed_and_dropped_columns_stay_so_at_every_depth(iceberg):
     owned(iceberg).update_schema().delete_column("_offset").commit()
     with pytest.raises(OptionError, match="has lost or changed the column _offset"):
         iceberg.run(mode="latest")
+
+
+def test_a_required_column_gets_no_null(iceberg):
+    step(iceberg, ("a", {"n": 1}))
+    owned(iceberg).update_schema(allow_incompatible_changes=True).update_column("n", required=True).commit()
+    step(iceberg, ("a", {"n": 2}))
+    with pytest.raises(JobError, match="relax the column's type or constraint"):
+        step(iceberg, ("a", {}))
+    assert iceberg.rows("n") == [(2,)]
 
 
 def test_a_sorted_column_is_promoted_but_not_replaced(iceberg):

@@ -33,6 +33,7 @@ from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, CommitConflictE
 from .iceberg_folder import FolderCatalog
 from .iceberg_schemas import arrow_schema, evolve, fields_by_path, iceberg_schema, moved_columns
 from .iceberg_snapshots import RowDelta, expired_snapshots, read_deletes, write_deletes
+from .naming import Naming
 from .plan import IDENTITY, PartitionBy
 from .storage import Storage
 
@@ -100,15 +101,15 @@ class IcebergFormat(TableFormat):
 
     def _is_readable(self, snapshot: Snapshot) -> bool:
         """Return whether no column of a snapshot was replaced since. A rollback does not restore the schema."""
-        now = dict(fields_by_path(self._table.schema()))
-        then = dict(fields_by_path(self._table.schemas().get(snapshot.schema_id or 0)))
-        return all(now[path].field_id == field.field_id for path, field in then.items() if path in now)
+        now, naming = dict(fields_by_path(self._table.schema())), Naming(self.moved_columns(), frozenset())
+        ids, then = self._table.schema().field_ids, self._table.schemas().get(snapshot.schema_id or 0)
+        return all(field.field_id in ids or naming.present(path) not in now for path, field in fields_by_path(then))
 
     def moved_columns(self) -> dict[Path, str | None]:
         return moved_columns(self._table.metadata)
 
     def _manifests(self, snapshots: Iterable[Snapshot | None]) -> dict[str, manifest.ManifestFile]:
-        found = {}
+        found: dict[str, manifest.ManifestFile] = {}
         for snapshot in filter(None, snapshots):
             if snapshot.manifest_list not in self._lists:
                 self._lists[snapshot.manifest_list] = snapshot.manifests(self._table.io)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
@@ -70,12 +70,15 @@ class Naming:
                 children[column] = _either(children[column], own, (*path, column)) if column in children else own
         return with_children(values, children)
 
-    def of_path(self, dotted: str) -> str:
-        """Return the present form of a column's dotted path."""
+    def present(self, former: Sequence[str]) -> Path:
+        """Return the present path of a column."""
         path: Path = ()
-        for name in dotted.split("."):
+        for name in former:
             path = (*path, self.column(path, name) or name)
-        return ".".join(path)
+        return path
+
+    def of_path(self, dotted: str) -> str:
+        return self.moved.get((dotted,)) or ".".join(self.present(dotted.split(".")))
 
 
 def _either(first: pa.Array, second: pa.Array, path: Path) -> pa.Array:
