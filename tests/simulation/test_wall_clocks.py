@@ -25,7 +25,6 @@ READERS = {
     "autorecovery/auditor.py": "when another auditor checked all ledgers; delays a check by one interval at most",
     "autorecovery/priority.py": "tells one audit's repair order from another's",
     "autorecovery/restarts.py": "compared with a stop or a mark; holds repair for one grace period or delay at most",
-    "bookie/deleted_fences.py": "how long it keeps the fences of deleted ledgers; a jump ahead shortens that",
     "bookie/shutdown.py": "the time of a clean stop, for `autorecovery/restarts.py`",
     "bookie/journal/journal.py": "the name of a bookie's first journal file; later ones count on",
     "bookie/node/mode.py": "which of its own status files a bookie wrote last",

@@ -2,6 +2,8 @@
 
 A writer can be paused while its ledger is recovered, replaced by compaction and collected. If a restart made the bookie
 forget the fence, that writer's adds would be acknowledged although no reader can see them.
+
+Fences expire by running time, so no wrong clock drops them early. The time since the last write is not counted.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ NAME = "DELETED_FENCES"
 
 
 class _Pass(NamedTuple):
-    time_ms: int
+    seconds_left: int
     ledgers: list[int]
 
 
@@ -40,7 +42,7 @@ class DeletedFences:
         self._runtime = runtime
         self._paths = [f"{directory}/{NAME}" for directory in directories]
         self._table = table
-        self._times: dict[int, int] = {}  # ledger id -> time of deletion; oldest first
+        self._deadlines: dict[int, float] = {}  # by ledger id, on the monotonic clock; earliest first
         self._unsaved = False
 
     def load(self) -> None:
@@ -54,35 +56,33 @@ class DeletedFences:
                 continue
             except OSError as error:
                 log.warning("ignoring %s: %s", path, error)
-        now_ms = self._runtime.wall_ms()
-        for time_ms, ledger_ids in sorted(passes):
-            if (left := FENCED_AND_DELETED_SECONDS - max(now_ms - time_ms, 0) / 1000) > 0:
-                for ledger_id in ledger_ids:
-                    self._times[ledger_id] = min(time_ms, now_ms)
-                    self._table.restore_fence(ledger_id, left)
+        now = self._runtime.now()
+        for left, ledger_ids in sorted(passes):
+            for ledger_id in ledger_ids:
+                self._deadlines[ledger_id] = now + left
+                self._table.restore_fence(ledger_id, left)
 
     async def save(self, doomed: Sequence[int]) -> None:
         """Durably add the fenced ones among these ledgers. After a failed write, the next call tries again."""
-        now_ms = self._runtime.wall_ms()
+        now = self._runtime.now()
         async for part in in_steps(doomed):
             for ledger_id in filter(self._table.refuses_adds, part):
-                self._times.pop(ledger_id, None)
-                self._times[ledger_id], self._unsaved = now_ms, True
+                self._deadlines.pop(ledger_id, None)
+                self._deadlines[ledger_id], self._unsaved = now + FENCED_AND_DELETED_SECONDS, True
         if not self._unsaved:
             return
-        oldest = now_ms - FENCED_AND_DELETED_SECONDS * 1000
-        self._times = dict(each for each in [*self._times.items()][-MAX_FENCED_AND_DELETED:] if each[1] > oldest)
+        self._deadlines = dict(each for each in [*self._deadlines.items()][-MAX_FENCED_AND_DELETED:] if each[1] > now)
         worker = self._runtime.workers("deleted-fences")
         try:
-            self._unsaved = not await worker.submit(self._write, dict(self._times))
+            self._unsaved = not await worker.submit(self._write, dict(self._deadlines), now)
         finally:
             await worker.close()
 
-    def _write(self, times: dict[int, int]) -> bool:
+    def _write(self, deadlines: dict[int, float], now: float) -> bool:
         """Return whether all copies were written. A full disk must not stop garbage collection."""
         passes: dict[int, list[int]] = {}
-        for ledger_id, time_ms in times.items():
-            passes.setdefault(time_ms, []).append(ledger_id)
+        for ledger_id, deadline in deadlines.items():
+            passes.setdefault(round(deadline - now), []).append(ledger_id)
         data, written = _FORMAT.encode(_Record([_Pass(*each) for each in passes.items()])), True
         for path in self._paths:
             try:

@@ -283,21 +283,30 @@ async def test_saved_fences_survive_a_failed_write_a_damaged_copy_and_replay_unt
         clock.wall_ms, storage.set_fenced = lambda: wall_ms, storage.fenced.add
         storage.keys = dict.fromkeys(stored, KEY)
         (saved := DeletedFences(clock, [*map(str, directories)], ledgers)).load()
-        return ledgers, storage, saved
+        return ledgers, storage, saved, clock
 
-    _, storage, saved = start(5, stored=(1, 2, 3))
+    _, storage, saved, _ = start(5, stored=(1, 2, 3))
     storage.fenced |= {1, 2}
     await saved.save([1, 2, 3])
     for each in directories:
         each.mkdir()
     await saved.save([])
     stored = (tmp_path / "a/DELETED_FENCES").read_bytes()
-    assert stored == b'{"v": 1, "passes": [[5, [1, 2]]]}\n2af0acec\n'
+    assert stored == b'{"v": 1, "passes": [[604800, [1, 2]]]}\n8efe3b4a\n'
     (tmp_path / "a/DELETED_FENCES").write_bytes(stored.replace(b"2]", b"3]"))
 
     ledgers, *_ = start(1000, stored=[2])
     with pytest.raises(FencedAndDeletedError):
         ledgers.open(1, KEY)
     assert [ledgers.open(each, KEY).fenced for each in (2, 3)] == [True, False]
-    ledgers, *_ = start(5 + int(FENCED_AND_DELETED_SECONDS) * 1000)
+    for run in (4, 5):  # the wall clock is centuries ahead, and only these two runs count
+        ledgers, storage, saved, clock = start(10**13, stored=[run])
+        with pytest.raises(FencedAndDeletedError):
+            ledgers.open(1, KEY)
+        clock.time += 0.6 * FENCED_AND_DELETED_SECONDS
+        storage.fenced.add(run)
+        await saved.save([run])
+    ledgers, *_ = start(5)
     assert not ledgers.open(1, KEY).fenced
+    with pytest.raises(FencedAndDeletedError):
+        ledgers.open(4, KEY)
