@@ -2,6 +2,7 @@
 
 from bookkeeper.broker import appender, cluster, coordinator, epochs, partition, producers, retries
 from bookkeeper.broker.errors import Code
+from bookkeeper.streams.producer_state import StoredProducers
 
 from .registry import mutation, returning
 from .searches import Seeds
@@ -15,6 +16,11 @@ def producer_state_is_not_loaded(monkeypatch):
         return producers.ProducerTable(1 << 62)
 
     monkeypatch.setattr(partition, "load_producers", no_state)
+
+
+@mutation(BROKER)
+def producer_state_is_deleted_with_its_ledger(monkeypatch):
+    monkeypatch.setattr(StoredProducers, "preserve", returning([]))
 
 
 @mutation(BROKER)

@@ -5,12 +5,13 @@ from collections import Counter
 
 import pytest
 
-from bookkeeper.broker import appender, producers, retries
+from bookkeeper.broker import appender, retries
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.partition import Partition
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
+from bookkeeper.streams.formats.producers import ProducerState
 from bookkeeper.streams.segment_writer import SegmentWriter
 from tests.support.scale import scaled
 
@@ -28,7 +29,7 @@ def test_a_seed_repeats_its_run():
     assert check_seed(5, OPTIONS).trace_hash == check_seed(5, OPTIONS).trace_hash
 
 
-def all_stored(self, marker, records, offset, now_ms, add=producers.ProducerTable.add):
+def all_stored(self, marker, records, offset, now_ms, add=ProducerState.add):
     return add(self, marker, marker.size - marker.skipped, offset, now_ms)
 
 
@@ -56,7 +57,7 @@ async def tear_batches(self, send=SegmentWriter.send):
 def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch):
     monkeypatch.setattr(BrokerWorkload, "disturb", tear_batches)
     assert sum(check_seed(seed, OPTIONS).counts["torn batches"] for seed in range(5))
-    monkeypatch.setattr(producers.ProducerTable, "add", all_stored)
+    monkeypatch.setattr(ProducerState, "add", all_stored)
     with pytest.raises(AssertionError, match=r"is not there|is stored after|not stored"):
         [check_seed(seed, OPTIONS) for seed in range(5)]
 

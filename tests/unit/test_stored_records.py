@@ -21,6 +21,7 @@ from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
 from bookkeeper.streams.intents import Intent
@@ -340,3 +341,8 @@ async def test_credentials(driver, namespace):
     await store.update(lambda _: asyncio.sleep(0, users))
     assert await stored(driver, store.path) == b'{"v":1,"rows":[["a","SCRAM-SHA-256",4096,"cw==","aw==","bA=="]]}'
     assert await credentials.Credentials(namespace).read() == users
+
+
+def test_the_copy_of_the_producer_state():
+    stored = producer_state._FORMAT.encode(producer_state._Copy(7, "S1MB//////////8="))
+    assert stored == b'{"v": 1, "segment": 7, "snapshot": "S1MB//////////8="}\n7c056ed0\n'

@@ -14,30 +14,26 @@ from dataclasses import dataclass
 from functools import partial
 
 from .. import Compression, EndOfStreamError, StreamWriter
-from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import Runtime
 from ..streams.internal import (
     CONTROL,
     END_TXID,
-    HEADER,
-    HEADER_SIZE,
     LARGEST_BODY,
     MAX_BODY_BYTES,
     PRODUCER_STATE,
+    BatchMarker,
     EncodedEntry,
     Positions,
-    SegmentMetadata,
     encode_entry,
     encode_record,
     leading_control_size,
-    open_entry,
 )
 from .batches import ProducedBatch, codec_of, with_offset
 from .epochs import LeaderEpoch
 from .errors import Code, KafkaError, kafka_error
 from .log import Log
 from .memory import TailCache
-from .producers import MARKER, SNAPSHOT, Marker, ProducerTable
+from .producers import ProducerTable
 from .transcode import EntryBuilder, value_prefixes
 
 log = logging.getLogger(__name__)
@@ -51,8 +47,6 @@ SNAPSHOT_ENTRIES = 256
 INLINE_MARKER_BELOW = 64 << 10
 """A smaller batch shares an entry with its marker. A larger one does not, which keeps its entries fast to decode."""
 
-REPLAY_ENTRIES = 16
-
 Outcome = Callable[[int | KafkaError], None]
 """Receives the offset of a batch once it is durable, -1 for a stored batch whose offset is unknown, or the error."""
 
@@ -62,7 +56,7 @@ class _Append:
     """The part of a producer's batch that is waiting in the stream writer. Implements `packing.EncodedRecords`."""
 
     batch: ProducedBatch
-    marker: Marker
+    marker: BatchMarker
     offset: int
     count: int
     size: int
@@ -129,7 +123,7 @@ class Appender:
         if stored == batch.record_count:
             self._when_durable(done, offset)
             return
-        marker = Marker(batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count, stored)
+        marker = BatchMarker(batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count, stored)
         floor = max(self.writer.last_txid, 0)
         txids = max(floor, batch.summary.first_time), max(floor, batch.summary.max_time)
         append = _Append(batch, marker, self._next_offset, batch.record_count - stored, batch.size, *txids, self)
@@ -222,7 +216,7 @@ def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
 
 
 async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
-    """Rebuild the state of a partition's idempotent producers from the newest segment that a broker wrote.
+    """Rebuild the state of a partition's idempotent producers.
 
     All segments must be completed. If no state is found, `forgotten(may_have_been_deleted)` is called to get the
     highest producer id whose state may be lost.
@@ -230,49 +224,8 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
     segments = partition_log.ledger_segments
     if not any(each.status & PRODUCER_STATE for each in segments):
         segments = await partition_log.all_ledger_segments()
-    segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
-    if segment is None:
-        return ProducerTable(await forgotten(bool(segments) and segments[0].number > 1))
-    try:
-        (_, snapshot), *markers = await _read_state(partition_log, segment)
-    except (NoSuchLedgerError, NoSuchEntryError) as error:
-        log.info("%s: the producer state in segment %d is gone: %s", partition_log.name, segment.number, error)
-        return ProducerTable(await forgotten(True))
-    table = ProducerTable.decode(snapshot)
-    for position, payload in markers:
-        marker = Marker.decode(payload)
-        if stored := min(marker.size - marker.skipped, segment.records - position):  # only the last can be torn
-            table.add(marker, stored, segment.sequence_id + position, now_ms)
-    return table
-
-
-async def _read_state(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-    """Read a segment's producer state records, retrying if compaction replaces the segment's ledger meanwhile."""
-    while True:
-        try:
-            return await _since_last_snapshot(partition_log, segment)
-        except BKError:
-            if (newer := await partition_log.stream.history.replacement(segment)) is None:
-                raise
-            segment = newer
-
-
-async def _since_last_snapshot(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-    """Read the control records needed to rebuild the producer state: a segment's last snapshot and the updates after
-    it. Return each as a pair of the number of user records before it and its payload."""
-    found = []
-    async with await partition_log.stream.segments.open(segment) as ledger:
-        end, count = ledger.last_add_confirmed + 1, REPLAY_ENTRIES
-        while end > 0:
-            start = max(end - count, 0)
-            for entry in reversed(await ledger.read(start, end - 1)):
-                body = open_entry(memoryview(entry.data))
-                payload = bytes(body[HEADER_SIZE : leading_control_size(body)])
-                if payload.startswith((MARKER, SNAPSHOT)):
-                    found.append((HEADER.unpack_from(body)[0] >> 16, payload))
-                if payload.startswith(SNAPSHOT):
-                    return found[::-1]
-            end, count = start, min(4 * count, SNAPSHOT_ENTRIES)
-    raise StreamStateError(
-        f"segment {segment.number} of {partition_log.name} has producer state that needs a newer release"
-    )
+    if (snapshot := await partition_log.stream.producers.load(segments, now_ms)) is not None:
+        return ProducerTable.decode(snapshot)
+    if lost := any(each.status & PRODUCER_STATE for each in segments):
+        log.info("%s: the producer state was deleted with its segment", partition_log.name)
+    return ProducerTable(await forgotten(lost or (bool(segments) and segments[0].number > 1)))

@@ -25,7 +25,6 @@ from ..streams.internal import (
     LOCK_SECONDS,
     OFFSETS_TOPIC,
     PRODUCER_STATE,
-    SegmentMetadata,
     Topic,
     TopicState,
     find_offset_at_latest_time,
@@ -51,9 +50,6 @@ MAX_WAITING_BYTES = 32 << 20
 
 SETTINGS_SECONDS = 1.0
 """Refused batches cause at most one read of a stream's codec and schema in this time."""
-
-SPARED_LEDGER = "spared_ledger"
-"""In a stream's settings: a ledger without records left, which `retention` deletes once no producer needs its state."""
 
 UNWRITABLE_SECONDS = 60.0
 """How long a failed write counts in the metrics if no other write follows."""
@@ -430,21 +426,8 @@ class Partition:
             await truncation.delete_truncated()
             await self.log.refresh()
             if (left := self.log.ledger_segments) and left[0].truncation is Marking.TRUNCATED:
-                if await self._may_hold_producers(left[0]) and not self._has_snapshot_after(left[0]):
-                    await stream.settings.update(lambda own: {**own, SPARED_LEDGER: left[0].ledger_id})
-                else:
-                    await truncation.delete_ledger_of(left[0])
+                await truncation.delete_ledger_of(left[0])
         return self.log.start
-
-    async def _may_hold_producers(self, segment: SegmentMetadata) -> bool:
-        if not segment.status & PRODUCER_STATE:
-            return False
-        if self.log.has_open_broker_segment:
-            return True
-        return len(await load_producers(self.log, 0, self._highest_forgotten_id)) > 0
-
-    def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
-        return self.appender is not None and self.appender.written[0] > segment.number
 
     def _in_open_segment(self, offset: int) -> bool:
         last = self.log.segments[-1]

@@ -18,7 +18,6 @@ from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.internal import (
     NEWEST,
-    PRODUCER_STATE,
     Focus,
     SegmentMetadata,
     Stream,
@@ -29,12 +28,15 @@ from ..streams.internal import (
     upgraded_settings,
 )
 from .cluster import repeat
-from .partition import SPARED_LEDGER, Partitions, Shared
+from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules
 
 log = logging.getLogger(__name__)
 
 CONCURRENT_PURGES = 8
+
+SPARED_LEDGER = "spared_ledger"
+"""In a stream's settings: a truncated ledger that a release up to 0.4.0 has kept for its producer state."""
 
 
 class Retention:
@@ -49,10 +51,7 @@ class Retention:
         self._cluster = shared.cluster
         self._interval = shared.config.log_retention_check_interval_ms / 1000
         self._partitions = partitions
-        self._producer_expiration_ms = shared.config.producer_id_expiration_ms
         self._clock = shared.namespace.context.ledgers.clock
-        self._spared_ms: dict[int, int] = {}
-        """When this broker first saw each spared ledger whose completion time is not confirmed."""
         self._default: RetentionPolicy | None = None
         self._tasks = TaskScope(self._runtime, "retention")
         self._schedules = Schedules(self._runtime, self._cluster, self._tasks)
@@ -88,33 +87,20 @@ class Retention:
         own = await settings.own()
         if upgraded_settings(topic, own) != own:  # for `stream maintain`, which knows no topics
             await settings.update(partial(upgraded_settings, topic))
-        seconds = math.inf
-        if (topic.configs or not topic.adopted) and (self._default or effective_policy(topic, own, {}).retention):
-            seconds = await self._purge(topic, index, schedule)
         if SPARED_LEDGER in own:
-            seconds = min(seconds, await self._delete_spared(topic, index, own[SPARED_LEDGER]))
-        return seconds
+            await self._delete_spared(topic, index, own[SPARED_LEDGER])
+        if (topic.configs or not topic.adopted) and (self._default or effective_policy(topic, own, {}).retention):
+            return await self._purge(topic, index, schedule)
+        return math.inf
 
-    async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> float:
-        """Delete a truncated ledger that DeleteRecords kept because it holds the idempotent producers' state. If that
-        state is still needed, return the seconds until it expires instead."""
+    async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> None:
         stream = await Stream.load(self._namespace.context, topic.stream(index))
-        segments = (await stream.segments.load()).segments
-        snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
-        newest = max([*snapshots, (self._written(topic, index) or (0, 0))[0]])
-        if segment := next((each for each in segments if each.ledger_id == ledger_id), None):
-            now, completed_ms = await self._clock.bounds(), segment.completed_ms
-            if not segment.time_confirmed:
-                completed_ms = self._spared_ms[ledger_id] = min(now.latest, self._spared_ms.get(ledger_id, now.latest))
-            left_ms = self._producer_expiration_ms - max(now.earliest - completed_ms, 0)
-            if newest <= segment.number and left_ms > 0:
-                return left_ms / 1000
-            await stream.truncation().delete_ledger_of(segment)
-        self._spared_ms.pop(ledger_id, None)
+        for segment in await stream.segments.listed(Focus(0)):
+            if segment.ledger_id == ledger_id:
+                await stream.truncation().delete_ledger_of(segment)
         await stream.settings.update(
             lambda own: dict(item for item in own.items() if item != (SPARED_LEDGER, ledger_id))
         )
-        return math.inf
 
     async def _purge(self, topic: Topic, index: int, schedule: Schedule) -> float:
         """Apply a partition's retention policy, and return the seconds until the next segment can expire."""

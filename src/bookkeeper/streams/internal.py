@@ -84,10 +84,10 @@ if TYPE_CHECKING:
     from .formats.codec import MAX_BODY_BYTES
     from .formats.entry import encode_entry, open_entry, producer_codec
     from .formats.keyed import Headers, encode_keyed
+    from .formats.producers import SEQUENCES, BatchMarker, ProducerState
     from .formats.records import (
         CONTROL,
         END_TXID,
-        HEADER,
         HEADER_SIZE,
         LARGEST_PAYLOAD,
         encode_record,
@@ -309,8 +309,9 @@ _EXPORTS = {
     "formats.codec": "MAX_BODY_BYTES",
     "formats.entry": "encode_entry open_entry producer_codec",
     "formats.keyed": "Headers encode_keyed",
+    "formats.producers": "SEQUENCES BatchMarker ProducerState",
     "formats.records": (
-        "CONTROL END_TXID HEADER HEADER_SIZE LARGEST_PAYLOAD encode_record encode_records leading_control_size"
+        "CONTROL END_TXID HEADER_SIZE LARGEST_PAYLOAD encode_record encode_records leading_control_size"
     ),
     "formats.segment": "MAX_RECORDS PRODUCER_STATE SegmentMetadata Survivors Truncation decode_segment",
     "formats.stored": "StoredRecords",

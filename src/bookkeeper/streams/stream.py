@@ -32,6 +32,7 @@ from .names.paths import KAFKA
 from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
+from .producer_state import StoredProducers
 from .reading.history import History
 from .reading.segment_list import retained
 from .reading.subscriptions import Subscriptions
@@ -63,6 +64,7 @@ class Stream:
         """The segment list. Each call lists it again, but reads only the records that are not cached."""
         self.history = History(self.segments, context, self.paths)
         self.offloads = self.history.offloads
+        self.producers = StoredProducers(context, self.paths, self.history)
         self._logs = logs
 
     @classmethod
@@ -239,7 +241,9 @@ class Stream:
     def truncation(self) -> Truncation:
         """Return the object that truncates this stream. It deletes data, so it does not trust the cached segments."""
         self.context.check_writable()
-        return Truncation(self.context.tree, self.paths, self.context.ledgers, self.records.life)
+        return Truncation(
+            self.context.tree, self.paths, self.context.ledgers, self.records.life, self.producers.preserve
+        )
 
     async def truncate(self, before: DLSN, *, delete: bool = False) -> Retained:
         """Hide the records before a position; with `delete`, also delete the fully truncated segments."""

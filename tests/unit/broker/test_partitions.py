@@ -520,37 +520,35 @@ async def test_reads_from_the_bookies_fill_a_response_fairly_and_within_its_limi
 
 
 @simulated(log_retention_check_interval_ms=500)
-async def test_deleting_all_records_keeps_the_producer_state_until_a_later_segment_has_it(k):
+async def test_deleting_all_records_keeps_the_producer_state_and_frees_the_ledger(k):
     await k.create()
     producer = await k.producer_id()
     await k.send(b"a", producer=(producer, 0, 0))
     [segment] = (await k.ns.info("t/0")).segments
     for _ in range(2):  # with and without a writer
         assert await delete_records(k, 1) == 1
+        assert await k.ns.context.ledgers.size(segment.ledger_id) == 0
         await k.restart()
     assert await k.send(b"a", producer=(producer, 0, 0)) == 0
     assert (await delete_records(k, 1), await k.send(b"b")) == (1, 1)
-    await asyncio.sleep(1)
-    assert await k.ns.context.ledgers.size(segment.ledger_id) == 0
     await k.restart()
     assert (await k.send(b"a", producer=(producer, 0, 0)), await k.values()) == (0, [b"b"])
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-@pytest.mark.parametrize("written", [False, True])
-@simulated(log_retention_check_interval_ms=1000, producer_id_expiration_ms=30_000)
-async def test_the_next_leader_deletes_a_ledger_that_was_kept_for_its_producer_state(k, written, adopted):
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_leader_deletes_a_ledger_that_an_earlier_release_kept_for_its_producer_state(k, adopted):
     await (k.ns.create("t/0") if adopted else k.create())
-    await k.send(b"a", producer=(await k.producer_id(), 0, 0))
-    [segment] = (await k.ns.info("t/0")).segments
-    assert await delete_records(k, 1) == 1
+    await k.send(b"a", producer=(me := await k.producer_id(), 0, 0))
+    await k.brokers.stop("k1")
+    [segment], settings = (await k.ns.info("t/0")).segments, k.ns.context.settings("t/0")
+    await k.ns.truncate("t/0", segment.following)
+    await settings.update(lambda own: {**own, "spared_ledger": segment.ledger_id})
     await k.restart()
     await asyncio.sleep(3)
-    assert await k.ns.context.ledgers.size(segment.ledger_id) > 0
-    await (k.send(b"b") if written else asyncio.sleep(30))
-    await asyncio.sleep(3)
     assert await k.ns.context.ledgers.size(segment.ledger_id) == 0
-    assert await k.values() == [b"b"] * written
+    assert "spared_ledger" not in await settings.own()
+    assert await k.send(b"a", producer=(me, 0, 0)) == 0
 
 
 @pytest.mark.parametrize("retried", [False, True])

@@ -4,13 +4,18 @@ import asyncio
 
 import pytest
 
-from bookkeeper.broker import producers, retries
+from bookkeeper.broker import retries
 from bookkeeper.broker.errors import Code, KafkaError
-from bookkeeper.broker.producers import Marker, ProducerTable
+from bookkeeper.broker.producers import ProducerTable
+from bookkeeper.errors import StreamStateError
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
+from bookkeeper.streams import producer_state
+from bookkeeper.streams.formats import producers
+from bookkeeper.streams.formats.producers import BatchMarker
 from bookkeeper.streams.segment_writer import SegmentWriter
 
 from .rig import batch_of, simulated
+from .test_partitions import delete_records
 
 
 def outcome(table, *batch):
@@ -25,7 +30,7 @@ def test_the_table_distinguishes_new_duplicate_and_out_of_order_batches():
     assert outcome(table, 7, 0, 2, 2) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
     for number in range(7):
         assert outcome(table, 7, 1, 2 * number, 2) == (0, -1)
-        table.add(Marker(7, 1, 2 * number, 2, 0), 2, 100 + 2 * number, 0)
+        table.add(BatchMarker(7, 1, 2 * number, 2, 0), 2, 100 + 2 * number, 0)
     for each in (table, ProducerTable.decode(table.encode())):
         assert [outcome(each, 7, 1, sequence, 2) for sequence in (4, 12, 14)] == [(2, 104), (2, 112), (0, -1)]
         assert outcome(each, 7, 1, 0, 2) == "DUPLICATE_SEQUENCE_NUMBER"
@@ -36,14 +41,14 @@ def test_the_table_distinguishes_new_duplicate_and_out_of_order_batches():
 
 def test_sequence_numbers_wrap():
     table, last = ProducerTable(7), 2**31 - 1
-    table.add(Marker(7, 0, last, 3, 0), 3, 0, 0)
+    table.add(BatchMarker(7, 0, last, 3, 0), 3, 0, 0)
     assert (outcome(table, 7, 0, 2, 1), outcome(table, 7, 0, last, 3)) == ((0, -1), (3, 0))
 
 
 def test_a_batch_that_was_never_stored_is_not_called_a_duplicate():
     table = ProducerTable(forgotten=7)
     assert outcome(table, 7, 0, 5, 1, True) == (0, -1)
-    table.add(Marker(7, 0, 5, 1, 0), 1, 0, 0)
+    table.add(BatchMarker(7, 0, 5, 1, 0), 1, 0, 0)
     assert outcome(table, 7, 0, 0, 5) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
 
 
@@ -51,7 +56,7 @@ def test_expired_and_evicted_producers_may_continue_but_newer_ones_start_at_zero
     table = ProducerTable(-1)
     for number in range(producers.MAX_PRODUCERS + 1):
         for sequence in range(5):
-            table.add(Marker(number, 0, sequence, 1, 0), 1, 0, now_ms=number)
+            table.add(BatchMarker(number, 0, sequence, 1, 0), 1, 0, now_ms=number)
     assert len(table) == producers.MAX_PRODUCERS
     assert len(table.encode()) < 1_000_000
     table.expire(10)
@@ -255,3 +260,68 @@ async def test_a_new_producer_starts_at_zero_in_a_topic_that_was_created_again(k
     new = await issue(name)
     assert await k.send(b"second", producer=(new, 0, 1)) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
     assert [await k.send(b"new", producer=(new, 0, sequence)) for sequence in (0, 1)] == [1, 2]
+
+
+async def append_natively(k):
+    async with k.ns.open_writer("t/0") as writer:
+        return await writer.append(b"native")
+
+
+@pytest.mark.parametrize("native", [0, 3])
+@pytest.mark.parametrize("by_broker", [False, True])
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_retry_is_recognised_after_retention_has_deleted_every_ledger(k, by_broker, native):
+    await k.create(retention_ms=2000)
+    me = await k.producer_id()
+    assert [await k.send(b"a", producer=(me, 0, each)) for each in (0, 1)] == [0, 1]
+    if not by_broker:
+        await k.brokers.stop("k1")
+    for step in range(native + 1):
+        if step:
+            await append_natively(k)
+        await asyncio.sleep(10)
+        if not by_broker:
+            await k.ns.purge("t/0")
+    assert {await k.ns.context.ledgers.size_of(each) for each in (await k.ns.info("t/0")).segments} == {0}
+    await k.restart()
+    assert [await k.send(b"a", producer=(me, 0, each)) for each in (0, 1, 2)] == [0, 1, 2 + native]
+
+
+@pytest.mark.parametrize("native", [0, 1, 2])
+@simulated()
+async def test_a_copy_that_an_earlier_release_did_not_update_is_ignored(k, native, monkeypatch):
+    await k.create()
+    await k.send(b"a", producer=(me := await k.producer_id(), 0, 0)), await delete_records(k, -1)
+    await k.send(b"b", producer=(me, 0, 1))
+    for _ in range(native):
+        await append_natively(k)
+    with monkeypatch.context() as patch:
+        patch.setattr(producer_state.StoredProducers, "preserve", lambda *_: asyncio.sleep(0, []))
+        await delete_records(k, 2)
+    await delete_records(k, -1), await k.restart()
+    assert await k.send(b"c", producer=(me, 0, 2)) == 2 + native
+
+
+@simulated()
+async def test_the_copy_is_bounded_and_keeps_the_most_recent_producers(k, monkeypatch):
+    monkeypatch.setattr(producer_state, "SAVED_PRODUCERS", 2)
+    monkeypatch.setattr(producer_state, "DETAILED_PRODUCERS", 1)
+    await k.create()
+    for me in (1, 2, 3):
+        await k.send(b"a", producer=(me, 0, 0)), await k.send(b"b", producer=(me, 0, 1))
+    await delete_records(k, -1), await k.restart()
+    results = [await k.send(b"a", producer=each) for each in [(3, 0, 0), (2, 0, 0), (2, 0, 1), (1, 0, 2)]]
+    assert results == [4, "DUPLICATE_SEQUENCE_NUMBER", 3, 6]
+
+
+@simulated(bookies=7)
+async def test_an_unreadable_state_delays_the_deletion_only_while_clients_may_retry(k, monkeypatch):
+    monkeypatch.setattr(producer_state, "RETRY_MS", 60_000)
+    await k.create(), await k.send(b"a", producer=(1, 0, 0))
+    position, first = await append_natively(k), (await k.ns.info("t/0")).segments[0]
+    for bookie in (await k.ns.context.ledgers.metadata(first.ledger_id)).last_ensemble[1]:
+        await k.sim.cluster.stop_bookie(bookie.partition(":")[0])
+    with pytest.raises(StreamStateError, match="not deleted yet"):
+        await k.ns.truncate("t/0", position, delete=True)
+    await asyncio.sleep(70)
+    assert (await k.ns.truncate("t/0", position, delete=True)).deleted

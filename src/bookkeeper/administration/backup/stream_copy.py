@@ -84,7 +84,7 @@ class StreamCopy:
         if len(segments) < len(listed):  # the cache may have older ones that are gone too
             segments = {path: segments[path] for path in await child_paths(tree, paths.segments) if path in segments}
         leaves = {paths.segments, paths.subscribers, paths.lock, paths.read_lock}
-        leaves |= {paths.max_txid, paths.version, paths.allocation, paths.topic, paths.reused}
+        leaves |= {paths.max_txid, paths.version, paths.allocation, paths.topic, paths.reused, paths.producers}
         below = await self._below([path for path in own if path not in leaves])
         index = paths.offload(root.write_id)
         outside = await read_nodes(

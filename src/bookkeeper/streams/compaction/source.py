@@ -10,6 +10,7 @@ from ...errors import BKError, StreamStateError
 from ..formats.blocks import Block, decode_block
 from ..formats.codec import CODEC_BITS, Compression
 from ..formats.entry import HEADER, encode_entry, producer_codec
+from ..formats.producers import MARKER, SNAPSHOT
 from ..formats.records import CONTROL, encode_record
 from ..formats.segment import SegmentMetadata
 from ..reading.compacted import Blocks
@@ -21,9 +22,6 @@ STEP_BYTES = 64 << 10
 
 AHEAD_BYTES = 256 << 10
 """The read-ahead is small, because large responses would delay the acknowledgements of a broker's producers."""
-
-PRODUCER_MARKER, PRODUCER_SNAPSHOT = b"KP\x01", b"KS\x01"
-"""The prefixes of the control records in which a broker stores the state of its producers (spec broker §4)."""
 
 REPLAY_ENTRIES = 8
 
@@ -110,9 +108,9 @@ class Source:
                 for entry in reversed(await ledger.read(max(last - REPLAY_ENTRIES + 1, 0), last)):
                     stored = decode_stored(segment, entry)
                     _, flags, position, txid, payload = stored[0]
-                    if flags == CONTROL and payload.startswith((PRODUCER_MARKER, PRODUCER_SNAPSHOT)):
+                    if flags == CONTROL and payload.startswith((MARKER, SNAPSHOT)):
                         found.append(encode_record(payload, txid, position, CONTROL))
-                        if payload.startswith(PRODUCER_SNAPSHOT):
+                        if payload.startswith(SNAPSHOT):
                             return found[::-1]
                     await self._step(len(stored))
         return found[::-1]

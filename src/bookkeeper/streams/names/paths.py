@@ -11,6 +11,7 @@
   allocation                       a ledger for the next segment, decimal; empty: none
   reused                           exists if a segment with records was dropped and its number used again
   topic                            a random id, if a broker serves this existing stream as a topic
+  producers                        the state of Kafka's producers, once its ledger is deleted (`producer_state`)
   compaction                       parent of the unpublished and replaced ledgers (`compaction.ledgers`)
   subscribers/<id>                 positions of readers; created on demand
     readLock                       the subscriber's lock
@@ -108,6 +109,10 @@ class LogPaths:
     @property
     def topic(self) -> str:
         return f"{self.root}/topic"
+
+    @property
+    def producers(self) -> str:
+        return f"{self.root}/producers"
 
     @property
     def compaction(self) -> str:

@@ -5,6 +5,7 @@
    nodes are replaced instead of updated, because clients cache nodes by name (spec streams §4.4). New readers skip
    marked segments, and open readers are notified.
 3. **Delete.** A fully truncated segment's ledger is deleted before its metadata node, so that no ledger is orphaned.
+   If it has the newest state of Kafka's producers, that is saved first (`producer_state`).
 
 Each step is idempotent and starts from the stored state, so the next call finishes an interrupted one. Concurrent calls
 are safe, because they work from the same stored position. The stream's writer can keep running throughout.
@@ -46,6 +47,9 @@ MARKED_AT_ONCE = 500
 
 TRUNCATED = Marking.TRUNCATED
 
+Preserve = Callable[[Sequence[SegmentMetadata], Sequence[SegmentMetadata]], Awaitable[Sequence[Operation]]]
+"""Receives the segments to delete and some later ones, and returns the operations to commit before the deletion."""
+
 
 class Ledgers(Protocol):
     """The ledger operations that truncation needs."""
@@ -70,11 +74,19 @@ class Retained:
 class Truncation:
     """Truncates one stream. Every call raises `StreamNotFoundError` once that stream is deleted."""
 
-    def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers, life: int | None = None) -> None:
+    def __init__(
+        self,
+        tree: RecordTree,
+        paths: LogPaths,
+        ledgers: Ledgers,
+        life: int | None = None,
+        preserve: Preserve | None = None,
+    ) -> None:
         """Prepare to truncate a stream. `life` is the stream's unique id; if None, it is looked up on first use."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
+        self._preserve = preserve
         self._list = SegmentList(tree, paths, CODEC)
         self._mark_path = None if life is None else paths.truncation(life)
 
@@ -203,10 +215,11 @@ class Truncation:
         oldest, attempts = None, 0
         while attempts < MAX_ATTEMPTS:
             named = await self._oldest(await self._mark())
-            candidates = deletable(list(chain.from_iterable(named.values())))
+            candidates = deletable(listed := list(chain.from_iterable(named.values())))
             planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
             if not planned:
                 return gone
+            await self._prepare_deletion(planned, listed)
             try:
                 await self._delete_oldest(await self._record_deletion(planned[-1]), named, len(planned), gone)
             except (NoSuchRecord, RecordChanged):
@@ -218,10 +231,20 @@ class Truncation:
 
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
-        for segment in await self._list.refresh(focus=Focus(newest.number)):
+        for segment in (listed := await self._list.refresh(focus=Focus(newest.number))):
             if segment.holds(newest) and segment.truncation is TRUNCATED:
                 await self._mark()
+                await self._prepare_deletion([segment], listed)
                 await self._delete_ledger(segment)
+
+    async def _prepare_deletion(self, doomed: Sequence[SegmentMetadata], listed: Sequence[SegmentMetadata]) -> None:
+        later = [each for each in listed if each.number > doomed[-1].number]
+        for _ in range(MAX_ATTEMPTS):
+            with suppress(RecordChanged, RecordExists, NoSuchRecord):
+                if self._preserve is not None and (operations := await self._preserve(doomed, later)):
+                    await self._tree.commit([Check((await self._mark()).path), *operations])
+                return
+        raise self._too_busy()
 
     async def _delete_ledger(self, segment: SegmentMetadata) -> None:
         if segment.stored_ledger_id is not None:

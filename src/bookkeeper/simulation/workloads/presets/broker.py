@@ -2,6 +2,7 @@
 writer appends directly to the streams that store the topic.
 
 Further producers write to a second topic, which is deleted and created again, so that its leader forgets them.
+Retention or DeleteRecords keeps emptying a third topic, whose producer loses responses and is slow to retry.
 
 Every record that a producer reports as delivered must be in the log, at its reported offset, and after that producer's
 earlier records. It is there once, unless the producer gave up on an earlier batch. A leader epoch has one leader.
@@ -28,14 +29,14 @@ from ....streams.topics.errors import TopicExistsError, TopicNotFoundError
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
 from ..broker.brokers import SimulatedBrokers
-from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord
+from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
 from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, PARTITIONS, REJOIN, RequestFailed, checked, join_group
 from ..simulation import Died, Simulation
 from ..streams.base import namespace_of, namespace_on
 from .base import Preset
 
-TOPIC, RECREATED = "t", "u"
+TOPIC, RECREATED, EMPTIED = "t", "u", "v"
 CLIENTS = "clients"
 REQUEST_SECONDS = 2.5
 
@@ -54,7 +55,8 @@ class BrokerWorkload(Preset):
     def __init__(self, sim: Simulation) -> None:
         super().__init__(sim)
         sim.world.options = replace(sim.world.options, buggify=self.rng.choice([0.0, 1.0, 4.0]))
-        self.brokers = SimulatedBrokers(sim, 3, {"tail.cache.bytes": self.rng.choice([0, 2000, 1 << 20])})
+        settings = {"tail.cache.bytes": self.rng.choice([0, 2000, 1 << 20]), "log.retention.check.interval.ms": 1000}
+        self.brokers = SimulatedBrokers(sim, 3, settings)
         self.acknowledged: dict[bytes, tuple[int, int]] = {}
         """Maps each acknowledged record's value to its (partition, offset). The offset is -1 if the broker reported
         none, which can happen for a resent batch."""
@@ -100,6 +102,33 @@ class BrokerWorkload(Preset):
                     self.counts["expired batches"] += 1
                     producer.expire()
             await asyncio.sleep(rng.uniform(0.4, 2))
+
+    async def slow_producer(self) -> None:
+        """Write to the third topic. As its only writer, it must find each record at the offset of its number."""
+        client, sequence = self.brokers.client(CLIENTS, REQUEST_SECONDS), 0
+        issued = await client.retry(partial(client.call, None, "InitProducerId", transactional_id=None))
+        while True:
+            batch = encode_batch([KafkaRecord(b"v")], (issued["producer_id"], 0, sequence))
+            result = await client.retry(partial(client.produce, EMPTIED, 0, batch))
+            if result["base_offset"] != sequence:
+                raise Violation(f"record {sequence} of an emptied topic is not stored exactly once: {result}")
+            if not self.producing:
+                return
+            sequence += self.rng.random() < 0.4  # otherwise the response counts as lost
+            await asyncio.sleep(self.rng.uniform(0, 4))
+
+    async def empty(self, namespace: Namespace) -> None:
+        """Delete the third topic's records in competition with its leader's retention."""
+        client = self.brokers.client(CLIENTS, REQUEST_SECONDS)
+        topics = [{"name": EMPTIED, "partitions": [{"offset": -1}]}]
+        while self.producing:
+            await asyncio.sleep(self.rng.uniform(0, 4))
+            with suppress(BookKeeperError, OSError):
+                if self.rng.random() < 0.5:
+                    await namespace.purge(f"{EMPTIED}/0")
+                else:
+                    await client.call(await client.leader(EMPTIED, 0), "DeleteRecords", topics=topics)
+            client.reset()
 
     async def recreate(self, topics: Topics) -> None:
         """Delete the second topic and create it again, a few times."""
@@ -229,8 +258,10 @@ class BrokerWorkload(Preset):
         configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
         await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
         await sim.on(CLIENTS, Topics(namespace).create(RECREATED))
+        await sim.on(CLIENTS, Topics(namespace).create(EMPTIED, 1, {"retention.ms": "1"}))
         await self.brokers.start()
         writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
+        writers += [self.slow_producer(), self.empty(namespace)]
         self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
         self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
         self.supervisors = [self.watch(asyncio.ensure_future(self.supervise(name))) for name in self.brokers.names]

@@ -1,0 +1,154 @@
+"""Reads the state of a partition's idempotent producers, and keeps it when its ledger is deleted (spec broker §4).
+
+The state is in the newest segment that a broker wrote. Before that ledger is deleted, a bounded copy goes into the
+stream's metadata. The copy names the last segment that it covers, and counts only if no later state can have existed:
+earlier releases delete segments without updating it, and an outdated state would make producers fail.
+"""
+
+from __future__ import annotations
+
+import logging
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
+from ..metadata.tree import Create, Node, Operation, Write
+from ..record_format import RecordFormat, Style
+from .clock import UNKNOWN
+from .context import NamespaceContext
+from .errors import CorruptEntryError
+from .formats.entry import open_entry
+from .formats.producers import MARKER, SNAPSHOT, BatchMarker, ProducerState
+from .formats.records import HEADER, HEADER_SIZE, leading_control_size
+from .formats.segment import PRODUCER_STATE, SegmentMetadata
+from .names.paths import LogPaths
+from .reading.history import History
+
+log = logging.getLogger(__name__)
+
+SAVED_PRODUCERS = 1000
+DETAILED_PRODUCERS = 100
+"""These bound the copy to 70 kB."""
+
+RETRY_MS = 900_000
+"""How long an unreadable state delays its segment's deletion. Clients retry for up to five minutes by default."""
+
+FIRST_READ_ENTRIES = 16
+MAX_READ_ENTRIES = 256
+
+
+class _Copy(NamedTuple):
+    segment: int
+    snapshot: str
+    """The state at the end of that segment, in Base64."""
+
+
+_FORMAT = RecordFormat(_Copy, "producer state", Style.CHECKSUMMED, StreamMetadataError, remedy="ignoring it")
+
+
+class StoredProducers:
+    """The producer state of one stream."""
+
+    def __init__(self, context: NamespaceContext, paths: LogPaths, history: History) -> None:
+        self._context = context
+        self._paths = paths
+        self._history = history
+
+    async def load(self, segments: Sequence[SegmentMetadata], now_ms: int) -> bytes | None:
+        """Return a snapshot of the state at the end of the stream, or None if none is stored.
+
+        `segments` must be completed, and reach back to the newest one of a broker, or else to the stream's start.
+        """
+        if (segment := _newest_with_state(segments)) is None:
+            needed = segments[0].number - 1 if segments else 0
+        elif (state := await self._replay(segment, now_ms)) is None:
+            needed = segment.last_number
+        else:
+            return state.encode()
+        copy = (await self._read_copy())[1] if needed else None
+        return b64decode(copy.snapshot) if copy is not None and copy.segment >= needed else None
+
+    async def preserve(self, doomed: Sequence[SegmentMetadata], later: Sequence[SegmentMetadata]) -> list[Operation]:
+        """Return the operations to commit before the ledgers of consecutive segments are deleted. `later` are some of
+        the segments that stay. Raises `StreamStateError` while a state that may be needed cannot be read."""
+        if _newest_with_state([each for each in later if each.completed]):  # recovery drops an open one that is empty
+            return []
+        node, copy = await self._read_copy()
+        covered, last = 0 if copy is None else copy.segment, doomed[-1].last_number
+        if (segment := _newest_with_state(doomed)) is not None and segment.last_number > covered:
+            if (state := await self._replay_doomed(segment)) is None:
+                return []
+            state.shorten(SAVED_PRODUCERS, DETAILED_PRODUCERS)
+            data = _FORMAT.encode(_Copy(last, b64encode(state.encode()).decode()))
+        elif copy is not None and doomed[0].number - 1 <= covered < last:
+            data = _FORMAT.encode(copy._replace(segment=last))
+        else:
+            return []
+        path = self._paths.producers
+        return [Create(path, data) if node is None else Write(path, data, node.version)]
+
+    async def _read_copy(self) -> tuple[Node | None, _Copy | None]:
+        node = await self._context.tree.get(path := self._paths.producers, fresh=True)
+        return node, None if node is None else _FORMAT.decode_or_none(node.data, warn_about=path)
+
+    async def _replay_doomed(self, segment: SegmentMetadata) -> ProducerState | None:
+        name = f"segment {segment.number} of {self._paths.name}"
+        try:
+            return await self._replay(segment, UNKNOWN.latest)  # the next writer lowers that time to its own
+        except (BKError, CorruptEntryError, StreamStateError) as error:
+            now = await self._context.ledgers.clock.read()
+            if isinstance(error, BKError) and (now is None or abs(now.earliest - segment.completed_ms) < RETRY_MS):
+                raise StreamStateError(
+                    f"{name} is not deleted yet, because the state of its producers cannot be read ({error}); start "
+                    f"its bookies, or try again in {RETRY_MS // 60_000} minutes"
+                ) from error
+            log.warning("deleting %s, although the state of its producers cannot be read: %s", name, error)
+            return None
+
+    async def _replay(self, segment: SegmentMetadata, now_ms: int) -> ProducerState | None:
+        """Return the state at the end of a segment, or None if its ledger is gone."""
+        try:
+            (_, snapshot), *markers = await self._read_records(segment)
+        except (NoSuchLedgerError, NoSuchEntryError):
+            return None
+        state = ProducerState.decode(snapshot)
+        for position, payload in markers:
+            marker = BatchMarker.decode(payload)
+            if stored := min(marker.size - marker.skipped, segment.records - position):  # only the last can be torn
+                state.add(marker, stored, segment.sequence_id + position, now_ms)
+        return state
+
+    async def _read_records(self, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
+        """Read a segment's producer state records, retrying if compaction replaces the segment's ledger meanwhile."""
+        while True:
+            try:
+                return await self._since_last_snapshot(segment)
+            except BKError:
+                if (newer := await self._history.replacement(segment)) is None:
+                    raise
+                segment = newer
+
+    async def _since_last_snapshot(self, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
+        """Read a segment's last snapshot and the markers after it. Return each as a pair of the number of user records
+        before it and its payload."""
+        found = []
+        async with await self._history.store.open(segment) as ledger:
+            end, count = ledger.last_add_confirmed + 1, FIRST_READ_ENTRIES
+            while end > 0:
+                start = max(end - count, 0)
+                for entry in reversed(await ledger.read(start, end - 1)):
+                    body = open_entry(memoryview(entry.data))
+                    payload = bytes(body[HEADER_SIZE : leading_control_size(body)])
+                    if payload.startswith((MARKER, SNAPSHOT)):
+                        found.append((HEADER.unpack_from(body)[0] >> 16, payload))
+                    if payload.startswith(SNAPSHOT):
+                        return found[::-1]
+                end, count = start, min(4 * count, MAX_READ_ENTRIES)
+        raise StreamStateError(
+            f"segment {segment.number} of {self._paths.name} has producer state that needs a newer release"
+        )
+
+
+def _newest_with_state(segments: Sequence[SegmentMetadata]) -> SegmentMetadata | None:
+    return next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
