@@ -8,6 +8,7 @@ import aiokafka
 import confluent_kafka as ck
 import pytest
 
+from bookkeeper import sync
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import ConfigurationError
@@ -159,3 +160,15 @@ def test_unsafe_or_invalid_settings_are_refused(settings, problem):
 
 def test_the_default_listener_is_on_loopback():
     assert [(each.host, each.port) for each in BrokerConfiguration().bound()] == [("127.0.0.1", 9092)]
+
+
+@pytest.mark.parametrize("protocol", ["SSL", "SASL_PLAINTEXT"])
+def test_doctor_reaches_a_secured_broker_without_credentials(secured, protocol):
+    settings = secured.settings | {"listeners": f"{protocol}://127.0.0.1:{free_port()}"}
+    unused = "sasl." if protocol == "SSL" else "ssl."
+    settings = {key: value for key, value in settings.items() if not key.startswith(unused)}
+    with EmbeddedCluster(1, brokers=1, broker_settings=settings) as cluster, sync.connect(cluster.uri) as bk:
+        with sync.open_namespace("/streams", client=bk) as namespace:
+            namespace.topics.create("t")
+        with sync.Admin(bk) as admin:
+            assert not {"broker-unreachable", "streams-unchecked"} & {each.name for each in admin.diagnose().findings}

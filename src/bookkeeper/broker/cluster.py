@@ -116,6 +116,7 @@ class Cluster:
         self._fixed_id = node_id is not None
         self._endpoints: dict[str, Endpoint] = {}
         self._enforces_acls = False
+        self._tls: list[str] = []
         self._registration: EphemeralNode | None = None
         self._on_change = on_change
         self._changed = asyncio.Event()
@@ -249,9 +250,9 @@ class Cluster:
 
     # --- membership ---
 
-    async def start(self, endpoints: dict[str, Endpoint], enforces_acls: bool) -> None:
+    async def start(self, endpoints: dict[str, Endpoint], enforces_acls: bool, tls: Sequence[str] = ()) -> None:
         """Join the cluster under these advertised addresses. Raises `ConfigurationError` and `MetadataError`."""
-        self._endpoints, self._enforces_acls = endpoints, enforces_acls
+        self._endpoints, self._enforces_acls, self._tls = endpoints, enforces_acls, [*tls]
         self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
         await self._register()
         factors = self.catalog.factors.path
@@ -316,7 +317,7 @@ class Cluster:
         for _ in range(MAX_ATTEMPTS):
             await self.refresh()
             self.node_id = (await self._node_ids.update(self._claim_id))[self.address]
-            data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls).encode()
+            data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls, tls=self._tls).encode()
             self._registration = await self._tree.create_ephemeral(
                 self._directory, lambda session: f"broker-{session:x}-", data
             )

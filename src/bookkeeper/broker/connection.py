@@ -32,6 +32,7 @@ from .memory import Pool
 from .messages import KEYS, VERSIONS, Api, Message, Request, find_api
 from .pacing import run_paced
 from .principals import ANONYMOUS, MappingRules, subject_name
+from .refresh import ForcedRefresh
 from .sasl import Authentication, Users
 
 log = logging.getLogger(__name__)
@@ -51,9 +52,6 @@ STALL_SECONDS = 30.0
 HOLD_SECONDS = 5.0
 """The timeout for transferring a request or response while its memory pool is exhausted."""
 
-LINGER_SECONDS = 0.5
-"""The time for a client to read its last responses, before a close that may reset the connection."""
-
 _HEADER = Struct(">ihh4s")
 """Size of the rest, API key, version and correlation id."""
 
@@ -61,8 +59,6 @@ _SIZE_BYTES = 4
 _PRODUCE, _API_VERSIONS = KEYS["Produce"], KEYS["ApiVersions"]
 _LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
 """APIs whose requests are cancelled when the client disconnects."""
-_RESUMABLE = {"ApiVersions", "SaslHandshake", "SaslAuthenticate", "Metadata", "InitProducerId", "Produce"}
-"""The APIs of a producer's connection, which can be closed without an error for the application."""
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
 Handler = Callable[[Request[Any]], Awaitable[Message]]
@@ -97,6 +93,8 @@ class Service:
     """Connections that the broker closed, by reason."""
     overdrawing: Connection | None = None
     """The one connection that reads on while `receiving` is exhausted, so that some request is always completed."""
+    failed_over_at: float = -math.inf
+    """When the partitions of a vanished broker last moved."""
 
 
 @dataclass(slots=True, eq=False)
@@ -141,9 +139,7 @@ class Connection(asyncio.Protocol):
         self._reading = self._writable = True
         self._closing = self._processing = self._lost = self._polling = False
         self._opened_at = self._active_at = service.runtime.now()
-        self._informed_at = self._opened_at
-        """When the client connected or last requested metadata. Infinite unless it is a producer with acks."""
-        self._dismissed = False
+        self._refresh = ForcedRefresh(self._opened_at)
         self._progress = (0, 0), self._opened_at
         """The bytes received and the bytes unsent at the last check, and when they last changed."""
 
@@ -222,12 +218,6 @@ class Connection(asyncio.Protocol):
             self._closing = True
             self._service.runtime.network.reset(self._transport)
 
-    def dismiss_if_outdated(self, time: float) -> None:
-        """Make a producer refresh metadata that it got before `time`, by closing its connection. No request starts
-        from now on, and the earlier ones get their responses, so a producer without idempotence repeats nothing."""
-        if self._informed_at < time and self._authenticated and not self._lost:
-            self._dismissed = True
-
     def _abort(self, reason: str, detail: str) -> None:
         self._note_rejection(reason, detail)
         self.abort()
@@ -248,15 +238,15 @@ class Connection(asyncio.Protocol):
         pressed = (self._unsent and not service.sending.free) or (
             receiving and self._reserved and not service.receiving.free
         )
-        if self._dismissed and not (self._pending or sending) and now - self._active_at > LINGER_SECONDS:
-            self.close()
-        elif not (self._established and self._authenticated):
+        if not (self._established and self._authenticated):
             if now - self._opened_at > STALL_SECONDS:
                 self._abort("authentication", "it did not authenticate in time")
         elif sending or receiving:
             if now - self._progress[1] > STALL_SECONDS or (pressed and now - self._active_at > HOLD_SECONDS):
                 self._abort("stalled", f"it is too slow in {'reading responses' if sending else 'sending a request'}")
         elif not self._pending and (now - self._active_at) * 1000 > service.config.connections_max_idle_ms:
+            self.close()
+        if now >= self._refresh.close_at and not self._pending:
             self.close()
 
     # --- requests ---
@@ -288,7 +278,7 @@ class Connection(asyncio.Protocol):
         finally:
             self._processing = False
         if self._lost:
-            if self._buffered < self._needed or self._dismissed:
+            if self._buffered < self._needed:
                 self.close()
         elif not self._closing and (reading := self._may_read()) != self._reading:
             assert self._transport is not None
@@ -321,7 +311,7 @@ class Connection(asyncio.Protocol):
 
     def _start_next(self) -> bool:
         busy = self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT
-        if busy or self._dismissed or self._coding or not self._writable:
+        if busy or self._coding or not self._writable:
             return False
         if self._bare_tokens and not self._authenticated:
             return self._next_token()
@@ -409,13 +399,10 @@ class Connection(asyncio.Protocol):
         self._active_at = now = self._service.runtime.now()
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
-        if api.name not in _RESUMABLE or body.get("acks") == 0:
-            self._informed_at = math.inf
-        elif api.name == "Metadata" and body["topics"]:
-            self._informed_at = max(self._informed_at, now)
         self._pending.append(pending := _Pending(api, correlation_id, now))
+        outdated = self._refresh.refuses(api.name, body, now, self._service.failed_over_at)
         request: Request[Any] = Request(
-            body, version, client_id, self._host, self._listener.name, self._access, self._opened_at
+            body, version, client_id, self._host, self._listener.name, self._access, self._opened_at, outdated
         )
         reply = partial(self._reply, pending)
         if key == _PRODUCE:

@@ -145,6 +145,8 @@ class Request(Generic[Body]):
     access: Access
     connected_at: float
     """When the request's connection was opened."""
+    outdated: bool = False
+    """Whether its client must refresh its metadata before it produces."""
 
 
 def subscribed_topics(protocol_type: str, subscription: bytes) -> set[str] | None:

@@ -128,6 +128,8 @@ class ProducerApis:
         self._redirects.add(produce.request, produce.response, result, *attempt.key[:2])
 
     def _check(self, produce: _Produce) -> None:
+        if produce.request.outdated:
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "a broker has failed: refresh the metadata")
         if produce.body["transactional_id"] is not None:
             raise transactions_refused()
         if produce.body["acks"] not in (-1, 0, 1):

@@ -121,7 +121,9 @@ class Broker:
                 log.warning("there are no SASL users, so no client can log in: see `bookkeeper user set`")
             for listener in self.config.bound():
                 await self._listen(listener)
-            await self.cluster.start(self.endpoints, self.authorizer.enabled)
+            await self.cluster.start(
+                self.endpoints, self.authorizer.enabled, [each.name for each in self.config.bound() if each.tls]
+            )
         except BaseException:
             await self.stop()
             raise
@@ -188,12 +190,12 @@ class Broker:
         make their producers refresh the metadata. They take turns, so that a producer keeps one working connection.
         """
         cluster = self.cluster
-        turn = cluster.failed_over_at + TURN_SECONDS * (sum(each < cluster.node_id for each in cluster.brokers) % 2)
+        turn = TURN_SECONDS * (sum(each < cluster.node_id for each in cluster.brokers) % 2)
+        if self.runtime.now() >= cluster.failed_over_at + turn:
+            self.service.failed_over_at = cluster.failed_over_at
         now, lost_at = self.runtime.now(), self.cluster.lost_at
         for connection in list(self.service.connections):
             connection.check_deadlines(now)
-            if now >= turn:
-                connection.dismiss_if_outdated(cluster.failed_over_at)
             if lost_at is not None and now - lost_at > DRAIN_SECONDS:
                 connection.reset_if_older(lost_at)
 

@@ -8,6 +8,7 @@ import re
 import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -203,6 +204,14 @@ def _set_tls12_suites(context: ssl.SSLContext, names: list[str]) -> None:
 def _openssl_name(suite: str) -> str:
     name = re.sub(r"^(TLS|SSL)_(RSA_WITH_)?|WITH_|CBC_|(?<=POLY1305)_SHA256", "", suite)
     return name.replace("AES_", "AES").replace("_", "-")
+
+
+def client_hello(host: str) -> bytes:
+    """Return the first message of a handshake, to which any TLS server responds."""
+    outgoing = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=host).do_handshake()
+    return outgoing.read()
 
 
 def describe(error: BaseException) -> str:

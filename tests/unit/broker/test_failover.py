@@ -121,14 +121,17 @@ async def test_producers_are_sent_for_new_metadata_only_after_a_failure(k, clean
     await k.create()
     leader = await k.leader()
     [other] = set(k.brokers.names) - {leader}
-    producer, unacknowledged, admin = links = [await k.client.new_connection(k.brokers.address(leader)) for _ in "abc"]
+    producer, unacknowledged, java = links = [await k.client.new_connection(k.brokers.address(leader)) for _ in "abc"]
+    for link, name in zip(links, ("librdkafka", "librdkafka", "apache-kafka-java"), strict=True):
+        await link.send("ApiVersions", client_software_name=name)
     await unacknowledged.send("Produce", **produce_request("t", 0, batch_of(b"a"), acks=0))
-    await admin.send("ListGroups")
     await k.brokers.stop(other) if clean else k.brokers.kill(other, power_off=True)
     responses = []
     for _ in range(100):
         responses.append(producer.send("Produce", **produce_request("t", 0, batch_of(b"b"))))
         await asyncio.sleep(0.2)
-    assert [each.closed.is_set() for each in links] == [not clean, False, False]
-    delivered = [each for each in responses if not (each.exception() or produce_result(each.result())["error_code"])]
-    assert await k.offset() == 1 + len(delivered)
+    for link in (unacknowledged, java):
+        assert not produce_result(await link.send("Produce", **produce_request("t", 0, batch_of(b"c"))))["error_code"]
+    codes = [produce_result(each.result())["error_code"] for each in responses if not each.exception()]
+    assert (codes, codes[-1]) == (sorted(codes), Code.NONE if clean else Code.NOT_LEADER_OR_FOLLOWER)
+    assert (producer.closed.is_set(), await k.offset()) == (not clean, 3 + codes.count(Code.NONE))

@@ -13,6 +13,7 @@ from ...doctor.findings import Finding, Severity
 from ...doctor.wording import counted, examples
 from ...errors import BookKeeperError, text_of
 from ...runtime import Runtime
+from ...security.tls import client_hello
 from ...streams.internal import (
     OFFSETS_TOPIC,
     BrokerReport,
@@ -27,6 +28,9 @@ from ...streams.internal import (
 
 PROBE_SECONDS = 5.0
 GROUPS_SECONDS = 5.0
+
+API_VERSIONS = bytes.fromhex("00000010 0012 0000 00000000 0006") + b"doctor"
+"""A request that needs no credentials."""
 
 
 async def serving_findings(
@@ -93,21 +97,27 @@ def _failing(path: str, report: BrokerReport, groups: Mapping[str, list[str]]) -
 
 class _Probe(asyncio.Protocol):
     def __init__(self) -> None:
-        self.closed = asyncio.Event()
+        self.ended, self.responded = asyncio.Event(), False
+
+    def data_received(self, _data: bytes) -> None:
+        self.responded = True
+        self.ended.set()
 
     def connection_lost(self, _exc: Exception | None) -> None:
-        self.closed.set()
+        self.ended.set()
 
 
-async def _connect(runtime: Runtime, endpoint: Endpoint) -> OSError | None:
-    """Open a connection, end it, and wait for the broker to do the same. That needs neither TLS nor credentials."""
-    probe = _Probe()
+async def _connect(runtime: Runtime, node: Node, listener: str) -> OSError | None:
+    """Send a client's first message, and wait for a response. Only connect if the listener's protocol is unknown."""
+    probe, endpoint = _Probe(), node.endpoints[listener]
     try:
         transport, _ = await runtime.network.connect(*endpoint, lambda: probe, timeout=PROBE_SECONDS)
         try:
-            if transport.can_write_eof():
-                transport.write_eof()
-                await asyncio.wait_for(probe.closed.wait(), PROBE_SECONDS)
+            if node.tls is not None:
+                transport.write(client_hello(endpoint.host) if listener in node.tls else API_VERSIONS)
+                await asyncio.wait_for(probe.ended.wait(), PROBE_SECONDS)
+                if not probe.responded:
+                    return ConnectionAbortedError("it closes new connections, as at max.connections")
         finally:
             transport.close()
     except OSError as error:
@@ -118,7 +128,7 @@ async def _connect(runtime: Runtime, endpoint: Endpoint) -> OSError | None:
 async def _connect_to_any(runtime: Runtime, node: Node) -> dict[Endpoint, OSError]:
     """Return the error of each of a broker's addresses, or nothing if one of them works."""
     endpoints = [*node.endpoints.values()]
-    errors = await asyncio.gather(*(_connect(runtime, each) for each in endpoints))
+    errors = await asyncio.gather(*(_connect(runtime, node, each) for each in node.endpoints))
     return dict(zip(endpoints, filter(None, errors), strict=True)) if all(errors) else {}
 
 
@@ -128,7 +138,7 @@ def _is_private(endpoint: Endpoint, error: OSError) -> bool:
     with suppress(ValueError):
         loopback = ipaddress.ip_address(endpoint.host).is_loopback
     unresolved = (error.errno or 0) < 0  # the codes of getaddrinfo
-    return unresolved or (loopback and not isinstance(error, TimeoutError))
+    return unresolved or (loopback and not isinstance(error, TimeoutError | ConnectionAbortedError))
 
 
 def _unreachable(path: str, topics: Mapping[str, Topic], node: Node, errors: Mapping[Endpoint, OSError]) -> Finding:

@@ -47,6 +47,8 @@ class Node(NamedTuple):
     does not rise with a change of leader. Otherwise 3."""
     acls: bool = False
     """Whether it enforces ACLs."""
+    tls: list[str] | None = None
+    """The names of its listeners with TLS. Unknown below level 3."""
 
     @property
     def address(self) -> str:
@@ -58,7 +60,7 @@ class Node(NamedTuple):
 
 
 _FORMAT = RecordFormat(
-    Node, "broker registration", error=StreamMetadataError, optional=["level", "acls"], transient=["path"]
+    Node, "broker registration", error=StreamMetadataError, optional=["level", "acls", "tls"], transient=["path"]
 )
 
 
