@@ -14,7 +14,8 @@ from tests.chaos.process import PATIENCE, REPOSITORY
 KEPT, PARTITIONS = "kept", 3
 
 TIMEOUTS = {"_MSG_TIMED_OUT", "TimeoutException"}
-MISSING_TOPIC = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION"}
+MISSING_TOPIC = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION", "_DESTROY"}
+"""librdkafka reports the last one for the records that were in flight when it dropped their partition."""
 CAUSED_BY_BROKER = re.compile(r".*(skipped sequence numbers|Fatal).*")
 """In librdkafka's log: a new epoch after OUT_OF_ORDER_SEQUENCE_NUMBER, or the end of the producer."""
 
