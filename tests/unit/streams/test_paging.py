@@ -131,6 +131,25 @@ async def test_paging_during_a_deletion_leaves_no_gap(ns, monkeypatch):
     assert [segment.number for segment in (await ns.info("a")).segments] == [10, 11]
 
 
+async def test_deleting_a_stream_misses_no_page_that_retention_renames(ns, monkeypatch):
+    await publish(ns, 1, 11)
+    real = (tree := ns.context.tree).get_many
+
+    async def get_many(paths, **options):
+        if any(map(is_page, paths)):
+            monkeypatch.setattr(tree, "get_many", real)
+            await ns.truncate("a", DLSN(3, 0, 0), delete=True)
+        return await real(paths, **options)
+
+    async def arm():
+        monkeypatch.setattr(tree, "get_many", get_many)
+
+    before_first_call(monkeypatch, ns.context.logs, "_unused", arm)
+    await ns.delete("a")
+    assert tree.get_many == real
+    assert await ledgers(ns) == 0
+
+
 async def test_a_crash_at_any_step_loses_no_segment(ns):
     for life in lives():
         await ns.delete("a")

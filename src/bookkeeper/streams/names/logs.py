@@ -47,6 +47,7 @@ from .paths import (
 
 MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200
+MAX_LISTINGS = 100
 
 DeleteLedger = Callable[[int], Awaitable[object]]
 """Deletes a ledger if it exists."""
@@ -296,7 +297,11 @@ class Logs:
     async def _unused(self, paths: LogPaths, lock: EphemeralNode) -> list[tuple[str, Node]]:
         """Check that no other client uses a stream and `lock` is still held, and return the stream's metadata nodes.
         Raises `LockError` if either check fails."""
-        records = await self._below(paths)
+        for _ in range(MAX_LISTINGS):
+            if (records := await self._below(paths)) is not None:
+                break
+        else:
+            raise LockError(f"stream {paths.name} is in use: its segments keep changing; try again")
         if not records:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
         if any(node.session and path != lock.path for path, node in records):
@@ -308,6 +313,8 @@ class Logs:
     async def _removal(self, paths: LogPaths, lock: EphemeralNode) -> list[Operation]:
         """Return the operations that delete a stream's metadata. Raises `LockError` if another client is using it."""
         records = await self._unused(paths, lock)
+        if _oldest_first(paths, records):  # removing them here would leak their ledgers
+            raise LockError(f"stream {paths.name} is in use: its segments changed during the deletion; try again")
         removal: list[Operation] = [Delete(path, node.version) for path, node in reversed(records)]
         return [*removal, await self._end_of_truncation(paths, records)]
 
@@ -321,13 +328,16 @@ class Logs:
         await self._tree.make(mark)
         return Delete(mark)
 
-    async def _below(self, paths: LogPaths) -> list[tuple[str, Node]]:
-        """Read all of a stream's metadata nodes, parents first."""
+    async def _below(self, paths: LogPaths) -> list[tuple[str, Node]] | None:
+        """Read all of a stream's metadata nodes, parents first. Return None if a segment's node has vanished since it
+        was listed, because retention and compaction move segments to other nodes without the stream's lock."""
         found: list[tuple[str, Node]] = []
         level = [paths.root]
         while level:
             nodes = await self._tree.get_many(level)
             there = [(path, node) for path, node in zip(level, nodes, strict=True) if node is not None]
+            if any(path.startswith(f"{paths.segments}/") for path in set(level).difference(dict(there))):
+                return None
             found += there
             level = []
             for path, node in there:
