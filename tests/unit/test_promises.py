@@ -77,12 +77,15 @@ def test_what_is_off_is_not_refused() -> None:
     validate(ServerConfiguration.from_mapping({**off, "tlsProviderFactoryClass": "", "httpServerEnabled": "false"}))
 
 
-def test_the_file_that_apache_ships_is_accepted_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_file_that_apache_ships_gets_only_warnings_about_its_temporary_directories(caplog):
     with caplog.at_level(logging.WARNING):
         config = ServerConfiguration.from_file("bk_server.conf", text=SHIPPED)
         validate(config)
         warn(config)
-    assert not caplog.records
+    assert [each.partition(",")[0] for each in caplog.messages] == [
+        "journalDirectories is /tmp/bk-txn",
+        "ledgerDirectories is /tmp/bk-data",
+    ]
 
 
 def test_settings_without_effect_are_named_in_one_line_if_somebody_chose_them(
@@ -94,6 +97,8 @@ def test_settings_without_effect_are_named_in_one_line_if_somebody_chose_them(
                 "auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec": "5",
                 "sanityCheckMetricsEnabled": "true",
                 "httpServerPort": "8080",
+                "journalDirectories": "/journal",
+                "ledgerDirectories": "/ledgers",
             }
         )
     )
