@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} has less than 15% free"
-          description: "Delete ledgers, or add disk space or bookies."
+          description: "Add disk space or bookies, or delete data: `bookkeeper doctor` shows what holds the space."
 
       - alert: BookKeeperDiskFull
         expr: bookie_disk_full == 1
@@ -111,7 +111,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} has less than 10% of its inodes free"
-          description: "Remove files that are not the bookie's, or delete ledgers."
+          description: "Remove files that are not the bookie's, or delete data."
 
       - alert: BookKeeperCertificateExpiring
         expr: tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

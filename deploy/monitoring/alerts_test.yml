@@ -147,7 +147,7 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper, instance: b1, kind: ledger, dir: /data}
             exp_annotations:
               summary: "/data on b1 has less than 15% free"
-              description: "Delete ledgers, or add disk space or bookies."
+              description: "Add disk space or bookies, or delete data: `bookkeeper doctor` shows what holds the space."
 
   - interval: 1m
     input_series:
@@ -319,7 +319,7 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper, instance: b1, dir: /l}
             exp_annotations:
               summary: "/l on b1 has less than 10% of its inodes free"
-              description: "Remove files that are not the bookie's, or delete ledgers."
+              description: "Remove files that are not the bookie's, or delete data."
 
   - interval: 1m
     input_series:

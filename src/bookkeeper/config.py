@@ -580,7 +580,8 @@ class ServerConfiguration(StoreSettings):
     minUsableSizeForIndexFileCreation: int = 100 << 20
     """Free bytes needed to create an index file."""
     minUsableSizeForHighPriorityWrites: int | None = None
-    """Free bytes needed to accept recovery writes on full disks. Default: `minUsableSizeForEntryLogCreation`."""
+    """Free bytes needed to accept recovery writes on full disks. Consumer groups need 1.5 times as much. Default:
+    `minUsableSizeForEntryLogCreation` if set, else `logSizeLimit`, but at most 1/128 of the disk."""
     minUsableSizeForJournalWrites: int | None = Field(None, ge=0)
     """Free bytes on a journal disk below which the bookie is read-only. Default: four times `journalPreAllocSizeMB`,
     at most 1/16 of the disk. Not a Java key."""

@@ -53,3 +53,11 @@ def parse_duration(text: str, *, default_unit: str | None = "s") -> float:
     if match[2] == "M":  # a retention of six months must not become one of six minutes
         raise ValueError(f"{text!r} could mean minutes or months: use m for minutes, or d for days")
     return float(match[1]) * _SECONDS[unit]
+
+
+def human_bytes(size: float) -> str:
+    for unit in ("B", "KB", "MB", "GB"):
+        if size < 1000:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:.1f} TB"

@@ -15,7 +15,7 @@ from .broker_apis import topic_of
 from .cluster import NAMESPACE, URI
 from .history import PARTITIONS, SINKS, STREAMS
 from .rows import CLUSTER, Grows, Row
-from .stream_calls import COMPACTED, DELETES, LISTS, MERGES, RENAMES, VERIFIES, abandoned, subscribed
+from .stream_calls import COMPACTED, DELETES, MERGES, RENAMES, VERIFIES, abandoned, subscribed
 
 
 def command(name, arguments="", *, stdin=None, codes=(0,), **options):
@@ -44,13 +44,15 @@ def every_ledger(verb, per_segment=2):
     return Grows(f"it {verb} every ledger of the cluster", per_segment)
 
 
+MEASURES = Grows("it adds up the ledgers of every segment", 3)
+
 ACL = "--principal User:a --operation read --topic plain"
 
 COMMAND_ROWS = [
     command("stream create", "new"),
     command("stream add-columns", "{stream} 'note string'", codes=(1,)),
     command("stream list", "--recursive"),
-    command("stream info", "{stream}", grows=LISTS),
+    command("stream info", "{stream}", grows=MEASURES),
     command("stream append", "{stream} --key k", stdin="value\n", streams=PARTITIONS),
     command("stream append", "{stream}", stdin="value\n", streams=SINKS),
     command("stream read", "{stream} --count 1"),
@@ -69,8 +71,9 @@ COMMAND_ROWS = [
     command("stream rename", "{stream} renamed", streams=SINKS, grows=RENAMES),
     command("stream delete", "{stream} --force", streams=SINKS, grows=DELETES),
     command("topic create", "new"),
-    command("topic list"),
-    command("topic info", "{topic}"),
+    command("topic list", grows=MEASURES),
+    command("topic info", "{topic}", grows=MEASURES),
+    command("topic subscribers", "{topic}"),
     command("topic alter", "{topic} --partitions 2 --config segment.ms=86400000"),
     command("topic enable-compaction", "table --force"),
     command("topic delete", "{topic} --force", grows=DELETES),
@@ -203,6 +206,7 @@ CONSOLE_ROWS = [
     page("stream", name_="{stream}", streams=STREAMS, grows=COMPACTED),
     page("records", "latest", name_="{stream}", streams=STREAMS, grows=COMPACTED),
     page("records", "earliest", name_="{stream}", from_="earliest", streams=STREAMS, grows=COMPACTED),
+    page("space", grows=MEASURES),
     page("topics"),
     page("topic", name_="{topic}", streams=PARTITIONS),
     page("groups"),

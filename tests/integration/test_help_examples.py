@@ -348,6 +348,14 @@ async def check_topic_info(sh):
     assert re.findall(r"orders/\d", await sh.example()) == ["orders/0", "orders/1"]
 
 
+async def check_topic_subscribers(sh):
+    await sh.run("topic create orders --partitions 2")
+    await sh.run("stream read orders/1 --subscriber audit")
+    assert re.search(r"audit +1", await sh.example())
+    await sh.example()
+    assert await sh.json("topic subscribers orders") == []
+
+
 async def check_topic_alter(sh):
     await sh.run("topic create orders")
     for configs in ({}, {"retention.ms": "86400000"}, {}):

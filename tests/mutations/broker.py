@@ -2,6 +2,7 @@
 
 from bookkeeper.broker import appender, cluster, coordinator, epochs, partition, producers, retries
 from bookkeeper.broker.errors import Code
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.producer_state import StoredProducers
 
 from .registry import mutation, returning
@@ -62,3 +63,8 @@ def leaders_change_within_an_epoch(monkeypatch):
 @mutation(BROKER)
 def a_broker_without_bookies_keeps_its_partitions(monkeypatch):
     monkeypatch.setattr(cluster.Cluster, "set_aside", lambda self, aside: None)
+
+
+@mutation(Seeds("broker", violation="full disks"))
+def groups_have_no_priority(monkeypatch):
+    monkeypatch.setattr(StreamLedgers, "prioritised", lambda self, high_priority: self)

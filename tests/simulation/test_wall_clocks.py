@@ -18,6 +18,7 @@ READERS = {
     "admin/metrics/cluster.py": "the ages of the oldest repair mark and the newest backup, for alerts",
     "bookie/node/disk_report.py": "the time of a disk report, for display",
     "bookie/repair/substitution.py": "the age of a running peer's report that it waits; one that waits is not running",
+    "streams/space.py": "which bytes count as expired or held, for display",
     "console/cluster.py": "the age of a scan, for display",
     "console/records.py": "turns an age that the user typed into a time",
     "console/monitor.py": "the time axis of charts",

@@ -2,11 +2,14 @@
 
 import errno
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+
+import pytest
 
 from bookkeeper.runtime import DiskUsage
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.waiting import wait_until
 
 MB = 1 << 20
 
@@ -68,3 +71,17 @@ def runtime_with_disks(capacities):
     runtime = RealRuntime()
     runtime.files = SmallDisks(capacities)
     return runtime
+
+
+@contextmanager
+def full_disks(client):
+    """Make every disk of this process seem 99.6% full, and wait until the blocking client finds no writable bookie."""
+    usage, bookies = RealFiles.disk_usage, client.writable_bookies()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RealFiles, "disk_usage", lambda *given: DiskUsage(10**12, 4 * 10**9, usage(*given).device))
+        wait_until(lambda: client.readonly_bookies() == bookies, "the bookies are full")
+        yield
+
+
+NOTICING = {"diskCheckInterval": 100, "diskUsageThreshold": 0.995, "diskUsageWarnThreshold": 0.99}
+"""The bookie settings for `full_disks`."""

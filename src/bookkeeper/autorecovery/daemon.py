@@ -61,6 +61,10 @@ class AutoRecovery:
     def driver(self) -> MetadataDriver:
         return self._driver
 
+    @property
+    def client(self) -> BookKeeper:
+        return self._client
+
     def reconfigure(self, config: ServerConfiguration) -> None:
         """Apply new limits on the rate of re-replication while running."""
         self.pace.set_limits(config.replicationRateByBytes, config.replicationTimeShare)

@@ -423,10 +423,11 @@ class Partition:
             await stream.warn_of_unread(position)
             await truncation.truncate(position)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
-            await truncation.delete_truncated()
+            await truncation.free()
             await self.log.refresh()
-            if (left := self.log.ledger_segments) and left[0].truncation is Marking.TRUNCATED:
-                await truncation.delete_ledger_of(left[0])
+            if (left := self.log.segments) and left[0].truncation is Marking.PARTLY:
+                text = "%s: the deleted records of segment %d keep their space until all below offset %d are deleted"
+                log.info(text, self.log.name, left[0].number, left[0].sequence_id + left[0].records)
         return self.log.start
 
     def _in_open_segment(self, offset: int) -> bool:

@@ -6,6 +6,7 @@ are added under a size limit, or its oldest segment is old enough. So an idle pa
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from collections.abc import Sequence
@@ -35,6 +36,9 @@ log = logging.getLogger(__name__)
 
 CONCURRENT_PURGES = 8
 
+URGENT_SECONDS = 10.0
+"""The longest time between two passes while a bookie is read-only, and so possibly full."""
+
 SPARED_LEDGER = "spared_ledger"
 """In a stream's settings: a truncated ledger that a release up to 0.4.0 has kept for its producer state."""
 
@@ -57,7 +61,7 @@ class Retention:
         self._schedules = Schedules(self._runtime, self._cluster, self._tasks)
 
     def start(self) -> None:
-        self._tasks.spawn(repeat("retention", self._run_pass, self._interval), name="passes")
+        self._tasks.spawn(repeat("retention", self._run_pass, min(self._interval, URGENT_SECONDS)), name="passes")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -66,6 +70,10 @@ class Retention:
         self._default = (await self._namespace.policy()).retention
         led = self._schedules.select(self._cluster.topics.values())
         await gather_bounded(lambda each: self._visit(*each), led, CONCURRENT_PURGES)
+        left = self._interval - URGENT_SECONDS  # `repeat` waits for the rest
+        while left > 0 and not self._namespace.client.context.placement.read_only:
+            await asyncio.sleep(min(left, URGENT_SECONDS))
+            left -= URGENT_SECONDS
 
     def _written(self, topic: Topic, index: int) -> tuple[int, int] | None:
         partition = self._partitions.open.get((topic.name, index))

@@ -103,6 +103,10 @@ EXAMPLES: dict[str, dict[str, str]] = {
     },
     "topic list": {"List the topics with their partition counts": "bookkeeper topic list"},
     "topic info": {"Show the partitions of orders": "bookkeeper topic info orders"},
+    "topic subscribers": {
+        "List the subscribers of all partitions": "bookkeeper topic subscribers orders",
+        "Stop keeping records for a retired job": "bookkeeper topic subscribers orders --delete audit",
+    },
     "topic alter": {
         "Raise the number of partitions to twelve": "bookkeeper topic alter orders --partitions 12",
         "Expire records after one day": "bookkeeper topic alter orders --config retention.ms=86400000",

@@ -21,6 +21,7 @@ from rich.text import Text
 
 from ..errors import BookKeeperError, ConfigurationError
 from ..errors import text_of as text_of
+from ..units import human_bytes as human_bytes
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
@@ -261,14 +262,6 @@ class LiteralFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         return printable(super().format(record)).replace("\n", "\n    ")
-
-
-def human_bytes(size: float) -> str:
-    for unit in ("B", "KB", "MB", "GB"):
-        if size < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"
 
 
 @contextlib.contextmanager

@@ -18,17 +18,21 @@ from ..streams.internal import (
     Node,
     Progress,
     Topic,
+    Usage,
     check_topic_name,
     checked_configs,
     config_warnings,
     offline_partitions,
     parse_reset_target,
+    topic_subscribers,
+    topic_usage,
     warn_of_groups,
 )
 from .options import Commands, ForceOption, JsonOption
 from .output import (
     EXIT_USAGE,
     confirm,
+    confirm_on_terminal,
     counted,
     fail,
     failing_on,
@@ -39,6 +43,7 @@ from .output import (
     print_table,
 )
 from .stream.common import NamespaceOptions, print_rows
+from .stream.space import MEASURE_SECONDS, explain_space, reasons_text, size_text, space_text
 
 topic_app = Commands("Create, list, inspect, alter and delete Kafka topics.")
 group_app = Commands("List, inspect, reset and delete Kafka consumer groups.")
@@ -113,22 +118,30 @@ def create(
 
 @topic_app.command("list")
 def list_topics(at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """List the topics, including the streams that clients can use as topics."""
+    """List the topics with their sizes before replication, including the streams that clients can use as topics."""
 
-    async def work(namespace: Namespace, _: Runtime) -> tuple[list[Topic], dict[int, Node]]:
-        return await namespace.topics.list(), await namespace.topics.brokers()
+    async def work(namespace: Namespace, _: Runtime) -> tuple[list[Topic], list[Usage], dict[int, Node]]:
+        topics = await namespace.topics.list()
+        return topics, await topic_usage(namespace, topics, MEASURE_SECONDS), await namespace.topics.brokers()
 
-    topics, brokers = at.run(work)
-    found = [(each, offline_partitions(each, brokers)) for each in topics]
+    topics, usages, brokers = at.run(work)
+    found = [(each, offline_partitions(each, brokers), usage) for each, usage in zip(topics, usages, strict=True)]
     if as_json:
         print_json([_describe(*each) for each in found])
         return
-    rows = [(each.name, each.partitions, len(offline), _configs_text(each)) for each, offline in found]
-    print_table(None, ("topic", "partitions", "offline", "configurations"), rows)
+    rows = [
+        (each.name, each.partitions, len(offline), _configs_text(each), size_text(used), reasons_text(used, live=False))
+        for each, offline, used in found
+    ]
+    print_table(None, ("topic", "partitions", "offline", "configurations", "size", "of which"), rows)
     print_notice(f"brokers: {', '.join(node.address for node in brokers.values()) or 'none is running'}")
 
 
-def _describe(topic: Topic, offline: Sequence[int]) -> dict[str, Any]:
+async def _usage(namespace: Namespace, topic: Topic) -> Usage:
+    return (await topic_usage(namespace, [topic]))[0]
+
+
+def _describe(topic: Topic, offline: Sequence[int], usage: Usage) -> dict[str, Any]:
     return {
         "topic": topic.name,
         "id": topic.id or None,
@@ -136,20 +149,22 @@ def _describe(topic: Topic, offline: Sequence[int]) -> dict[str, Any]:
         "offline": offline,
         "configs": _own_configs(topic),
         "compacts": topic.compacts,
+        "bytes": usage.as_json(),
     }
 
 
 @topic_app.command("info")
 def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """Show a topic's configurations, and each partition's stream, leader and offsets."""
+    """Show a topic's configurations and bytes, and each partition's stream, leader and offsets."""
     info = at.run(lambda namespace, _: namespace.topics.info(name))
     topic, rows = info.topic, [asdict(each) for each in info.partitions]
+    usage = at.run(lambda namespace, _: _usage(namespace, topic))
     if as_json:
-        print_json(_describe(topic, info.offline) | {"records": info.records, "offsets": rows})
+        print_json(_describe(topic, info.offline, usage) | {"records": info.records, "offsets": rows})
         return
     bound = "at most " if topic.compaction_enabled else ""
     title = f"{name} has {bound}{counted(info.records, 'record')} in {counted(topic.partitions, 'partition')}"
-    print_line("; ".join(filter(None, [title, _configs_text(topic)])))
+    print_line("; ".join(filter(None, [title, _configs_text(topic), space_text(usage)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     _report_compaction(topic, at)
 
@@ -181,7 +196,27 @@ def alter(
         topics = namespace.topics
         return await topics.alter(name, partitions=partitions, configs=configs, replication_factor=replication_factor)
 
-    _report(at.run(work, doing=f"altering {name}"), at)
+    _report(topic := at.run(work, doing=f"altering {name}"), at)
+    if any(configs.get(key) not in (None, "-1") for key in ("retention.ms", "retention.bytes")):
+        at.run(lambda namespace, _: explain_space(_usage(namespace, topic)))
+
+
+@topic_app.command()
+def subscribers(
+    name: TopicName,
+    at: NamespaceOptions,
+    delete: Annotated[str | None, typer.Option("--delete", help="Delete this subscriber from all partitions.")] = None,
+    force: ForceOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """List a topic's subscribers, such as table jobs. Unlike for groups, retention keeps their unread records."""
+    if delete is not None:
+        confirm_on_terminal(f"Stop keeping the records of {name} in {at.target()} for {one_line(delete)}?", force)
+    found = at.run(lambda namespace, _: topic_subscribers(namespace, name, delete=delete))
+    if found or as_json:
+        print_rows(("subscriber", "partitions"), [(who, len(each)) for who, each in found.items()], as_json)
+    else:
+        print_notice(f"topic {name} has no subscribers")
 
 
 @topic_app.command("enable-compaction")

@@ -104,6 +104,8 @@ class LedgerShape:
     custom_metadata: Mapping[str, bytes]
     allow_degraded: bool = False
     """Whether the ensemble may name bookies that are not writable."""
+    high_priority: bool = False
+    """Whether the writer continues on full bookies (spec client §3.3)."""
 
     def check(self) -> None:
         """Raise `IncorrectParameterError` if no ledger can have these parameters."""

@@ -435,6 +435,8 @@ class BookKeeper(HidesInternals, internal="context"):
             raise IncorrectParameterError("allow_degraded cannot be used with DEFERRED_SYNC: force needs every bookie")
         metadata = await self._create(shape, ledger_id)
         writer = kind(self.context, metadata, *shape.keys(), write_flags=flags)
+        if shape.high_priority:
+            writer._high_priority = True
         if self._may_degrade(shape):
             writer._expect_absent_bookies()
         return writer
@@ -508,7 +510,7 @@ class BookKeeper(HidesInternals, internal="context"):
 
     async def _choose_again(self, shape: LedgerShape) -> list[BookieId]:
         """Choose an ensemble from an up-to-date list of bookies, with absent ones as the last resort."""
-        placement, quorums = self._placement, shape.quorums
+        placement, quorums = self._placement.high_priority if shape.high_priority else self._placement, shape.quorums
         absent: list[BookieId] = []
         if self._may_degrade(shape):
             absent = await self._metadata(self._absent.ranked(placement.writable, placement.bookies.readonly))
@@ -526,7 +528,7 @@ class BookKeeper(HidesInternals, internal="context"):
         quorums = shape.quorums
         while True:
             try:
-                return self.context.placement.new_ensemble(quorums, shape.custom_metadata)
+                return self.context.placement_for(shape.high_priority).new_ensemble(quorums, shape.custom_metadata)
             except NotEnoughBookiesError:
                 if not self._config.opportunisticStriping or quorums.ensemble_size <= quorums.write_quorum:
                     raise

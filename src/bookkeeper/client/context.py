@@ -167,6 +167,10 @@ class Placement(Protocol):
     def read_only(self) -> tuple[BookieId, ...]:
         """The bookies that are known to be read-only."""
 
+    @property
+    def high_priority(self) -> Placement:
+        """The placement for ledgers with high-priority adds, which uses read-only bookies if it must."""
+
     async def changed(self, writable: tuple[BookieId, ...]) -> None:
         """Wait until the writable bookies differ from `writable`."""
 
@@ -258,6 +262,9 @@ class ClientContext:
 
     def __post_init__(self) -> None:
         self.lac_scheduler = LacScheduler(self.runtime, self.config.explicitLacInterval / 1000)
+
+    def placement_for(self, high_priority: bool) -> Placement:
+        return self.placement.high_priority if high_priority else self.placement
 
     def stop_idle_writers(self) -> None:
         """Tell idle writers that the client was closed. Active writers find out when their connections close."""

@@ -54,7 +54,7 @@ from .adds.pipeline import AddPipeline, new_keeper
 from .adds.states import WRITER_TRANSITIONS, WriterEvent, WriterState
 from .adds.unforced import UnforcedAdds
 from .arguments import Payload, payload_bytes
-from .context import ClientContext
+from .context import ClientContext, Placement
 from .readable import ReadableLedger
 from .store import wrong_loop
 from .wire.results import OK, default_code, from_metadata_error, result_code
@@ -77,6 +77,7 @@ class WritableLedger(
 
     _degraded: DegradedWrites | None = None  # created when a copy is first missed
     _starts_degraded = False  # whether the ledger was created with a bookie that was not writable
+    _high_priority = False  # set before the first append
 
     def __init__(
         self,
@@ -118,8 +119,12 @@ class WritableLedger(
         if self._absent_bookies():
             self._starts_degraded = True
 
+    @property
+    def _placement(self) -> Placement:
+        return self._context.placement_for(self._high_priority)
+
     def _absent_bookies(self) -> dict[int, BookieId]:
-        writable = self._context.placement.writable
+        writable = self._placement.writable
         return {index: bookie for index, bookie in enumerate(self._keeper.ensemble) if bookie not in writable}
 
     # --- rest ---
@@ -145,6 +150,7 @@ class WritableLedger(
             self._master_key,
             version=self._version,
             write_flags=self._write_flags,
+            high_priority=self._high_priority,
         )
         if self._starts_degraded and self._window.lap < 0:
             self._keeper.delayed.update(self._absent_bookies())
@@ -417,7 +423,7 @@ class WritableLedger(
 
     def _choose(self, ensemble: Sequence[BookieId], index: int, excluded: Sequence[BookieId]) -> BookieId:
         metadata = self.metadata
-        return self._context.placement.replace(metadata.quorums, metadata.custom_metadata, ensemble, index, excluded)
+        return self._placement.replace(metadata.quorums, metadata.custom_metadata, ensemble, index, excluded)
 
     # --- the end ---
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 
 from ..admin.metrics.store import StoreMonitor
 from ..administration.admin import Admin, connect_admin
+from ..administration.diagnosis.space import space_findings
 from ..administration.diagnosis.streams import stream_findings
 from ..config import ServerConfiguration
 from ..doctor.checks import run_checks
@@ -232,7 +233,10 @@ class Monitor:
         open_ledgers = self.scan.finished is None or self.scan.ledgers.open.count > 0
 
         async def run() -> None:
-            self._stream_findings = await stream_findings(client, Thresholds().lag, open_ledgers=open_ledgers)
+            found = await stream_findings(client, Thresholds().lag, open_ledgers=open_ledgers)
+            ledgers = LedgerStats() if self.scan.finished is None else self.scan.ledgers
+            found += await space_findings(client, replace(self.snapshot or Snapshot(), ledgers=ledgers))
+            self._stream_findings = found
 
         if await self._run_if_due(run, new, self.stream_pass):
             self.stream_pass = new

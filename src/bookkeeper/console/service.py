@@ -91,6 +91,7 @@ def _views(monitor: Monitor, streams: Streams) -> dict[str, View]:
         "streams": streams.search,
         "stream": streams.detail,
         "records": streams.records,
+        "space": streams.space,
         "topics": topics.topics,
         "topic": topics.topic,
         "groups": topics.groups,

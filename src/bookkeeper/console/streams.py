@@ -1,4 +1,4 @@
-"""The Streams view. It takes no lock, fences no writer and moves no subscriber.
+"""The Streams and Space views. They take no lock, fence no writer and move no subscriber.
 
 Lag and records need bookies. They fail separately, so that a stream's metadata is shown while its bookies are down.
 """
@@ -8,26 +8,39 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_namespace
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
-from ..streams.internal import DLSN, Outline, SegmentMetadata, Stream, outline, position_text, start_before
+from ..streams.internal import (
+    DLSN,
+    OFFSETS_TOPIC,
+    Outline,
+    SegmentMetadata,
+    Stream,
+    Usage,
+    namespace_usage,
+    outline,
+    position_text,
+    start_before,
+)
 from ..web.messages import BadBodyError, Request
 from . import records
 from .monitor import Monitor
 from .previews import PREVIEW_BYTES
+
+T = TypeVar("T")
 
 PAGE_SIZE = 25
 LATEST_RECORDS = 10
 MAX_SUBSCRIBERS = 100
 PART_TIMEOUT_SECONDS = 8.0
 LISTING_PAUSE_FACTOR = 20
-"""A listing of stream names is reused for this multiple of its duration."""
+"""A listing of stream names or sizes is reused for this multiple of its duration."""
 MAX_LISTING_AGE_SECONDS = 120.0
 
 
@@ -42,6 +55,7 @@ class Streams:
         self._opened: dict[str, Namespace] = {}
         self._tasks = TaskScope(monitor.runtime, "stream names", lambda *_: None)  # requests report the errors
         self._listings: dict[Namespace, asyncio.Task[tuple[float, list[str]]]] = {}
+        self._usages: dict[Namespace, asyncio.Task[tuple[float, list[Usage]]]] = {}
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -53,9 +67,22 @@ class Streams:
             namespace = await self.namespace(request)
         except NamespaceNotBoundError:
             return {"namespaces": self.allowed, "streams": [], "next": None}
-        names, following = page_of(await self._names(namespace), request)
+        names, following = page_of(await self._cached(self._listings, namespace, _names), request)
         rows = await concurrently(self._row(namespace, name) for name in names)
         return {"namespaces": self.allowed, "streams": rows, "next": following}
+
+    async def space(self, request: Request) -> dict[str, Any]:
+        """Return a page of the topics and streams whose name contains `q`, the largest first."""
+        usages: list[Usage] = []
+        with suppress(NamespaceNotBoundError):
+            usages = await self._cached(self._usages, await self.namespace(request), namespace_usage)
+        query, start = request.parameters.get("q", "").strip().lower(), max(request.integer("start"), 0)
+        usages = [each for each in usages if query in each.name.lower()]
+        rows = [
+            {"name": each.name, "view": _view_of(each), **each.as_json()} for each in usages[start : start + PAGE_SIZE]
+        ]
+        following = str(start + PAGE_SIZE) if len(usages) > start + PAGE_SIZE else None
+        return {"namespaces": self.allowed, "rows": rows, "next": following}
 
     async def detail(self, request: Request) -> dict[str, Any]:
         namespace, name = await self.namespace(request), request.parameters.get("name", "")
@@ -131,19 +158,31 @@ class Streams:
                 self._opened[where] = await self._held.enter_async_context(opening)
         return self._opened[where]
 
-    async def _names(self, namespace: Namespace) -> list[str]:
-        """Return the cached stream names. A long listing outlives the request that started it."""
+    async def _cached(
+        self,
+        cache: dict[Namespace, asyncio.Task[tuple[float, T]]],
+        namespace: Namespace,
+        read: Callable[[Namespace], Awaitable[T]],
+    ) -> T:
+        """Return a recent result of `read`. A long listing outlives the request that started it."""
         now = self._monitor.runtime.now
 
-        async def listing() -> tuple[float, list[str]]:
-            started = now()
-            names = sorted([name async for name in namespace.list(recursive=True)])
-            return now() + min(MAX_LISTING_AGE_SECONDS, LISTING_PAUSE_FACTOR * (now() - started)), names
+        async def listing() -> tuple[float, T]:
+            started, found = now(), await read(namespace)
+            return now() + min(MAX_LISTING_AGE_SECONDS, LISTING_PAUSE_FACTOR * (now() - started)), found
 
-        task = self._listings.get(namespace)
+        task = cache.get(namespace)
         if task is None or (task.done() and (task.exception() or task.result()[0] < now())):
-            task = self._listings[namespace] = self._tasks.spawn(listing(), name=namespace.path)
+            task = cache[namespace] = self._tasks.spawn(listing(), name=namespace.path)
         return (await asyncio.shield(task))[1]
+
+
+async def _names(namespace: Namespace) -> list[str]:
+    return sorted([name async for name in namespace.list(recursive=True)])
+
+
+def _view_of(usage: Usage) -> str:
+    return "stream" if usage.topic is None else "groups" if usage.name == OFFSETS_TOPIC else "topic"
 
 
 def page_of(ordered: Iterable[str], request: Request) -> tuple[list[str], str | None]:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .outline import Outline, outline
     from .namespace import Columns
     from .context import NamespaceContext
-    from .management import StreamManager
+    from .management import StreamManager, topic_subscribers
     from .dlsn import DLSN, LOWER_BOUND, position_text
     from .errors import SegmentFormatError
     from .ledgers import is_marked, replaceable_read_only, replication_for
@@ -65,6 +65,8 @@ if TYPE_CHECKING:
     from .retention.choice import MIN_KEPT
     from .policy_changes import change_policy, policy_in_force, shown_policy
     from .retention.offloaded import Offloaded, compacted_error
+    from .space import StreamSpace
+    from .topics.usage import Usage, namespace_usage, stream_usage, topic_usage
     from .maintenance import RECOVERED_AT_ONCE
     from .orphans import GRACE_SECONDS, read_intents
     from .intents import INTENTS
@@ -194,6 +196,7 @@ if TYPE_CHECKING:
         Topic,
         check_topic_name,
         decode_topics,
+        has_retention,
         is_topic_name,
     )
 
@@ -264,7 +267,7 @@ _EXPORTS = {
     "outline": "Outline outline",
     "namespace": "Columns",
     "context": "NamespaceContext",
-    "management": "StreamManager",
+    "management": "StreamManager topic_subscribers",
     "dlsn": "DLSN LOWER_BOUND position_text",
     "errors": "SegmentFormatError",
     "ledgers": "is_marked replaceable_read_only replication_for",
@@ -294,6 +297,8 @@ _EXPORTS = {
     "retention.choice": "MIN_KEPT",
     "policy_changes": "change_policy policy_in_force shown_policy",
     "retention.offloaded": "Offloaded compacted_error",
+    "space": "StreamSpace",
+    "topics.usage": "Usage namespace_usage stream_usage topic_usage",
     "maintenance": "RECOVERED_AT_ONCE",
     "orphans": "GRACE_SECONDS read_intents",
     "intents": "INTENTS",
@@ -348,7 +353,8 @@ _EXPORTS = {
     "topics.guards": "refuse_partition refuse_topic warn_of_groups warn_of_partitions",
     "topics.topic_admin": "offline_partitions",
     "topics.topic": (
-        "DIRECTORY NO_LEADER OFFSETS_TOPIC Configs Origin TopicState Topic check_topic_name decode_topics is_topic_name"
+        "DIRECTORY NO_LEADER OFFSETS_TOPIC Configs Origin TopicState Topic check_topic_name decode_topics "
+        "has_retention is_topic_name"
     ),
     "topics.groups": (
         "Change CommittedOffset StoredGroup StoredMember TopicPartition apply_change commit_change encode_change "

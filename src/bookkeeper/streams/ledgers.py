@@ -16,7 +16,7 @@ from ..client.deletion import fence_segment
 from ..client.placement.machines import usable
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerAdvWriter, LedgerWriter
-from ..errors import BKError, NoSuchLedgerOnMetadataError
+from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
 from ..metadata.update import remove_ledger
 from ..types import BookieId, DigestType, Quorums, WriteFlag
@@ -112,6 +112,7 @@ class StreamLedgers:
         self._client = client
         self._replication = replication
         self._custom_metadata: Mapping[str, bytes] = {}
+        self._high_priority = False
         self.clock = ClusterClock(client)
         self.mark = f"{client.context.runtime.random('stream mark').getrandbits(64):016x}"
         """Stored in the ledgers of `create_marked`."""
@@ -126,6 +127,12 @@ class StreamLedgers:
         """Return a copy of this ledger factory that uses the given replication settings and custom metadata."""
         other = copy(self)
         other._replication, other._custom_metadata = replication, custom_metadata
+        return other
+
+    def prioritised(self, high_priority: bool) -> Self:
+        """Return a copy whose `create_marked` uses full bookies too, if `high_priority` is set."""
+        other = copy(self)
+        other._high_priority = high_priority
         return other
 
     def check_open(self) -> None:
@@ -173,7 +180,14 @@ class StreamLedgers:
         wanted, client = self._replication, self._client
         quorums = Quorums(wanted.ensemble_size, wanted.write_quorum, wanted.ack_quorum)
         custom_metadata = {**self._custom_metadata, MARK: self.mark.encode()}
-        shape = LedgerShape(quorums, wanted.password, wanted.digest, custom_metadata, allow_degraded=True)
+        shape = LedgerShape(
+            quorums,
+            wanted.password,
+            wanted.digest,
+            custom_metadata,
+            allow_degraded=True,
+            high_priority=self._high_priority,
+        )
         return await client._create_writer(LedgerWriter, shape, ledger_id, WriteFlag.NONE)
 
     async def create_as(self, ledger_id: int) -> LedgerAdvWriter:
@@ -209,6 +223,17 @@ class StreamLedgers:
     async def size_of(self, segment: SegmentMetadata) -> int:
         """Return the bytes that a completed segment occupies now."""
         return 0 if segment.stored_ledger_id is None else await self.size(segment.stored_ledger_id)
+
+    async def size_up_to(self, ledger_id: int, entry_id: int | None = None) -> int:
+        """Ask the bookies for a ledger's bytes up to an entry, by default the last confirmed one. Needs no password."""
+        try:
+            async with self._client.open_ledger_as_admin(ledger_id) as ledger:
+                if entry_id is None and ledger.closed:
+                    return ledger.length
+                entry = await (ledger.read_last_entry() if entry_id is None else ledger.read_entry(entry_id))
+                return entry.ledger_length
+        except (NoSuchEntryError, NoSuchLedgerError):
+            return 0
 
     async def delete(self, ledger_id: int, check: LedgerCheck | None = None) -> bool:
         """Delete a ledger if it exists. If the predicate `check` rejects its metadata, keep it and return False."""

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import logging
 import shlex
+from collections import defaultdict
 from collections.abc import Sequence
 
-from ..errors import IncorrectParameterError, NotFoundError
+from ..errors import IncorrectParameterError, NotFoundError, NotOwnerError
+from ..metadata.walking import gather_bounded
 from .compaction.compactor import Compacted
 from .dlsn import DLSN, position_text
 from .names.windows import NEWEST
@@ -18,8 +20,11 @@ from .namespace import Namespace
 from .reading.segment_list import after
 from .retention.truncation import Retained
 from .stream import Stream
+from .topics.topic_admin import topic_not_found
 
 log = logging.getLogger(__name__)
+
+CONCURRENT_PARTITIONS = 16
 
 
 class StreamManager:
@@ -72,5 +77,31 @@ class StreamManager:
                 raise NotFoundError(f"stream {self._name} has no subscriber {delete}")
             await subscriptions.delete(delete)
             where = "the beginning" if (position := known.pop(delete)) is None else position_text(position)
-            log.warning("subscriber %s was at %s; retention no longer keeps its unread records", delete, where)
+            text = "subscriber %s was at %s; retention no longer keeps its unread records of %s"
+            log.warning(text, delete, where, self._name)
         return known, {who: await self._namespace.lag(self._name, who) for who in known if lag}
+
+
+async def topic_subscribers(namespace: Namespace, name: str, *, delete: str | None = None) -> dict[str, list[int]]:
+    """Optionally delete one subscriber from all partitions of a topic, and return the partitions of the others.
+
+    Raises `TopicNotFoundError`, `NotFoundError`, and `NotOwnerError` if that subscriber has an open reader.
+    """
+    if (topic := await namespace.topics.get(name)) is None:
+        raise topic_not_found(namespace, name)
+    found, context = defaultdict(list), namespace.context
+    listed = await gather_bounded(
+        lambda each: namespace.subscriptions(each).list(), topic.streams, CONCURRENT_PARTITIONS
+    )
+    for partition, subscribers in enumerate(listed):
+        for subscriber in subscribers:
+            found[subscriber].append(partition)
+    if delete is not None:
+        if not (streams := [*map(topic.stream, found.pop(delete, ()))]):
+            raise NotFoundError(f"topic {name} has no subscriber {delete}; see `bookkeeper topic subscribers {name}`")
+        for stream in streams:  # first, so that a running subscriber keeps all its partitions
+            if await context.new_lock(context.logs.paths(stream).subscriber_lock(delete)).owner() is not None:
+                raise NotOwnerError(f"subscriber {delete} of {stream} has an open reader; stop it first")
+        for stream in streams:
+            await StreamManager(namespace, stream).subscribers(delete=delete, lag=False)
+    return dict(sorted(found.items()))

@@ -28,7 +28,7 @@ from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
-from .names.paths import KAFKA
+from .names.paths import GROUP_LOGS, KAFKA
 from .names.windows import NEWEST
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
@@ -118,7 +118,8 @@ class Stream:
         except BaseException:
             await lock.release()
             raise
-        store = self.segments.owned(lock, self.context.ledgers_for(stored))
+        stores_groups = self.name.startswith(f"{GROUP_LOGS}/")  # consumers must be able to drain a full cluster
+        store = self.segments.owned(lock, self.context.ledgers_for(stored).prioritised(stores_groups))
         store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
         runtime, keyed = self.context.runtime, stored.codec is Codec.KV1
         writer = await open_writer(
@@ -252,7 +253,7 @@ class Stream:
             check_position(await self.history.near(before), before)
         await self.warn_of_unread(before)
         begins = await truncation.truncate(before.tagged(None))
-        return Retained(begins, await truncation.delete_truncated() if delete else ())
+        return Retained(begins, await truncation.free() if delete else ())
 
     async def overtaken(self, before: DLSN) -> list[str]:
         """Return the subscribers that have not read all records that a truncation would hide. It only serves warnings,

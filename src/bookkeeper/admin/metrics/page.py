@@ -16,6 +16,7 @@ from .cluster import ClusterGauges
 from .exposition import Exposition, Windows
 from .loop import LoopStalls
 from .process import process_metrics
+from .space import SpaceGauges
 from .store import StoreMonitor
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
@@ -41,6 +42,7 @@ class Metrics:
         """The event loop's delays, measured from `start` until `close`."""
         self._tasks = TaskScope(runtime, "metrics")
         self._cluster = ClusterGauges(runtime, self._tasks)
+        self._space = SpaceGauges(runtime, self._tasks)
         self._repair_store = StoreMonitor(runtime, self._repair_driver)
         self._store = self._repair_store if bookie is None else StoreMonitor(runtime, self._bookie_driver)
 
@@ -96,6 +98,7 @@ class Metrics:
             out.gauge("autorecovery_up", self._repair_store.connected)
             out.gauge("autorecovery_is_auditor", self._auditor_driver() is not None)
             self._cluster.export(out)
+            self._space.export(out)
 
     def endpoint(self, *methods: str) -> Handler:
         """Return a request handler that serves the metrics page for these HTTP methods."""
@@ -104,9 +107,12 @@ class Metrics:
             if request.method not in methods:
                 return text(f"{request.method} is forbidden. Should be GET method", 403)
             if (driver := self._auditor_driver()) is not None:
+                assert self.autorecovery is not None
+                self._space.refresh(self.autorecovery.client)
                 await self._cluster.refresh(driver)
             else:
                 self._cluster.clear()
+                self._space.clear()
             return Reply(200, self.page().encode(), METRICS)
 
         return answer

@@ -11,6 +11,7 @@ from ...doctor.snapshot import Snapshot, Thresholds
 from ...errors import IncorrectParameterError
 from ..context import Operations, operation
 from ..progress import Progress, ProgressCallback, ignore
+from .space import space_findings
 from .streams import stream_findings
 
 DEFAULTS = Thresholds()
@@ -71,7 +72,8 @@ class Diagnostics(Operations):
             snapshot = await inspect_cluster(client := self._context.client, progress=report)
             progress(Progress("checking streams"))
             of_streams = await stream_findings(client, lag, open_ledgers=snapshot.ledgers.open.count > 0)
-        snapshot.thresholds = Thresholds(disk_full, slow_seconds, lag)
+            snapshot.thresholds = Thresholds(disk_full, slow_seconds, lag)
+            of_streams += await space_findings(client, snapshot)
         return Diagnosis(
             findings=tuple(by_severity([*run_checks(snapshot), *of_streams])),
             initialised=snapshot.initialised,

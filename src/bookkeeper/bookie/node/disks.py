@@ -48,6 +48,13 @@ SMALL_DISK_DIVISOR = 16
 """Keeps small disks usable by capping two minimums at 1/`SMALL_DISK_DIVISOR` of the disk's total: `LEAST_INODES`, and
 the default of `minUsableSizeForJournalWrites`."""
 
+RECOVERY_DIVISOR = 128
+"""Caps the default of `minUsableSizeForHighPriorityWrites` at this part of a disk. On a small one it would otherwise
+exceed the space that is free at the threshold."""
+
+RECOVERY_RESERVE = 1.5
+"""Other high-priority adds stop at this multiple of the limit for recovery adds."""
+
 
 @dataclass(frozen=True, slots=True)
 class DiskLimits:
@@ -64,21 +71,29 @@ class DiskLimits:
     scaled: bool = False
     """Whether the minimum free space (`least_bytes`) is lowered for small disks, which might otherwise always count as
     full."""
+    high_priority_divisor: int = 1
+    """Caps `high_priority_bytes` at this part of a disk."""
 
     @classmethod
     def of(cls, config: ServerConfiguration) -> DiskLimits:
         """The limits for ledger and index directories."""
+        unset = config.minUsableSizeForHighPriorityWrites is None and config.minUsableSizeForEntryLogCreation is None
         return cls(
             config.diskUsageThreshold,
             config.diskUsageWarnThreshold,
             config.diskUsageThreshold if config.diskUsageLwmThreshold is None else config.diskUsageLwmThreshold,
             high_priority_bytes(config),
+            high_priority_divisor=RECOVERY_DIVISOR if unset else 1,
         )
 
     @classmethod
     def of_journals(cls, config: ServerConfiguration) -> DiskLimits:
-        least = journal_bytes(config)
-        return cls(1.0, 1.0, 1.0, least // 2, least, scaled=config.minUsableSizeForJournalWrites is None)
+        least, scaled = journal_bytes(config), config.minUsableSizeForJournalWrites is None
+        divisor = 4 * SMALL_DISK_DIVISOR if scaled else 1
+        return cls(1.0, 1.0, 1.0, least // 2, least, scaled, high_priority_divisor=divisor)
+
+    def least_for_recovery(self, usage: DiskUsage) -> int:
+        return min(self.high_priority_bytes, usage.total // self.high_priority_divisor)
 
     def least(self, usage: DiskUsage) -> int:
         return min(self.least_bytes, usage.total // SMALL_DISK_DIVISOR) if self.scaled else self.least_bytes
@@ -162,7 +177,15 @@ class DiskWatch:
     @property
     def high_priority_allowed(self) -> bool:
         """Whether some disk has space for high-priority (recovery) writes."""
-        return any(usage.usable > self.limits.high_priority_bytes for usage in self.usage.values())
+        return any(usage.usable > self.limits.least_for_recovery(usage) for usage in self.usage.values())
+
+    @property
+    def exceeds_reserve(self) -> bool:
+        """Whether some disk has more space than is kept for recovery."""
+        return any(
+            usage.usable - self.unflushed[usage.device] > RECOVERY_RESERVE * self.limits.least_for_recovery(usage)
+            for usage in self.usage.values()
+        )
 
     def no_space(self) -> None:
         """Mark all directories as full until the next measurement, after a write ran out of space."""
@@ -195,6 +218,8 @@ class DiskVerdict:
     high_priority_allowed: bool = True
     """Whether there is still space for high-priority (recovery) writes."""
     failed_roots: tuple[str, ...] = ()
+    exceeds_reserve: bool = True
+    """Whether there is also space for high-priority writes that are not recovery's."""
 
 
 def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerdict:
@@ -206,7 +231,7 @@ def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerd
     failed: list[str] = []
     roots: list[str] = []
     reasons: list[str] = []
-    allowed = True
+    allowed = exceeds_reserve = True
     for watch in watches:
         is_journal = watch.kind == "journal"
         failed += [f"{watch.kind} directory {root}: {_why(error)}" for root, error in watch.failed.items()]
@@ -214,7 +239,8 @@ def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerd
         if watch.filled and (any_full_is_read_only or is_journal or not watch.writable):
             reasons += [f"{watch.kind} directory {root} is full{_how_full(watch, root)}" for root in watch.filled]
             allowed = allowed and watch.high_priority_allowed
-    return DiskVerdict("; ".join(failed) or None, "; ".join(reasons) or None, allowed, tuple(roots))
+            exceeds_reserve = exceeds_reserve and watch.exceeds_reserve
+    return DiskVerdict("; ".join(failed) or None, "; ".join(reasons) or None, allowed, tuple(roots), exceeds_reserve)
 
 
 def _why(error: OSError) -> str:

@@ -67,8 +67,8 @@ class BookieState:
         """Whether an operator chose read-only mode. If so, free disk space does not make the bookie writable."""
         self._disks_full = False
         """Set when a disk is full or a write ran out of space, until a disk check finds free space."""
-        self.high_priority_available = True
-        """Whether the disks have enough space left to accept recovery adds while the bookie is read-only."""
+        self.high_priority_available = self._exceeds_reserve = True
+        """Whether the disks have enough space left for recovery adds, and for other high-priority adds."""
         self.stalled = False
         """Whether a hung disk blocks adds. If so, all are rejected, including recovery adds."""
         self._disk_hangs = False
@@ -87,9 +87,11 @@ class BookieState:
 
     # --- used on the request path ---
 
-    def refuses_writes(self, high_priority: bool) -> bool:
+    def refuses_writes(self, high_priority: bool, recovery: bool = True) -> bool:
+        """Return whether an add is refused. Only recovery may use the reserved space, or override an operator."""
+        permitted = recovery or (self._exceeds_reserve and not self.manual and not self.forced_read_only)
         working = not self.stalled and not self.failed_journals
-        return self.read_only and not (high_priority and self.high_priority_available and working)
+        return self.read_only and not (high_priority and self.high_priority_available and working and permitted)
 
     @property
     def server_status(self) -> int:
@@ -198,6 +200,7 @@ class BookieState:
             self._fail(ExitCode.BOOKIE_EXCEPTION, DirectoryError(verdict.failed_roots, verdict.failed))
             return
         self.high_priority_available = verdict.high_priority_allowed
+        self._exceeds_reserve = verdict.exceeds_reserve
         if verdict.full is not None:
             self._disks_full = True
             self.to_read_only(verdict.full)

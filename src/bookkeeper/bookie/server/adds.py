@@ -64,11 +64,14 @@ class AddPath:
         batch = AddBatch.of(call.request)
         if batch is not None:
             self.handle(connection, batch, self._runtime.now())
-        elif self._state.refuses_writes(bool(call.request.flags & _HIGH_PRIORITY)):
+        elif self._refuses(call.request.flags):
             connection.send(call.status_response(Status.EREADONLY))
         else:
             self._stats.ADD_ENTRY.fail()
             connection.send(call.status_response(Status.EBADREQ))
+
+    def _refuses(self, flags: int) -> bool:
+        return self._state.refuses_writes(bool(flags & _HIGH_PRIORITY), bool(flags & _RECOVERY_ADD))
 
     def _try_add(self, connection: Connection, batch: AddBatch, started: float) -> AddBatch | None:
         """Validate, store and journal the adds. Returns those that backpressure forces to wait, or None."""
@@ -95,7 +98,7 @@ class AddPath:
         """Reject adds if the bookie is read-only, the master key is wrong, the ledger is fenced or the entry id is
         invalid. Returns the other adds, and their ledger handles."""
         overloaded = self._runtime.buggify("add refused", 0.002)
-        if overloaded or (self._state.read_only and self._state.refuses_writes(bool(batch.flags & _HIGH_PRIORITY))):
+        if overloaded or (self._state.read_only and self._refuses(batch.flags)):
             self._reject(connection, batch, Status.ETOOMANYREQUESTS if overloaded else Status.EREADONLY)
             return batch.select(()), []
         handles: list[BookieLedger] = []

@@ -8,7 +8,15 @@ import typer
 
 from ... import Namespace, Retained, StreamInfo, StreamSchema
 from ...runtime import Runtime
-from ...streams.internal import SegmentMetadata, StreamManager, position_text, refuse_partition, refuse_topic
+from ...streams.internal import (
+    SegmentMetadata,
+    StreamManager,
+    Usage,
+    position_text,
+    refuse_partition,
+    refuse_topic,
+    stream_usage,
+)
 from ..options import ForceOption, JsonOption
 from ..output import confirm, confirm_on_terminal, counted, date_text, print_json, print_line, print_notice, print_table
 from .common import (
@@ -21,6 +29,7 @@ from .common import (
     number_text,
     parse_position,
 )
+from .space import explained, space_text
 
 
 def create(
@@ -76,12 +85,12 @@ def list_(
 
 
 def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """Show a stream's writer, record count, segments and offloaded files."""
+    """Show a stream's writer, record count, bytes, segments and offloaded files."""
 
-    async def work(namespace: Namespace, _: Runtime) -> tuple[StreamInfo, StreamSchema | None]:
-        return await namespace.info(name), await namespace.schema(name)
+    async def work(namespace: Namespace, _: Runtime) -> tuple[StreamInfo, StreamSchema | None, Usage]:
+        return await namespace.info(name), await namespace.schema(name), await stream_usage(namespace, name)
 
-    found, schema = at.run(work)
+    found, schema, usage = at.run(work)
     if as_json:
         print_json(
             {
@@ -90,6 +99,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
                 "sealed": found.sealed,
                 "records": found.records,
                 "last_txid": found.last_txid,
+                "bytes": usage.as_json(),
                 "segments": [_describe(segment) for segment in found.segments],
                 "offloaded": [_describe(copy.segment) | {"uri": copy.uri} for copy in found.offloaded],
                 **({} if schema is None else {"columns": schema.columns, "avro": schema.avro}),
@@ -98,7 +108,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
         return
     written = f"is written by {found.owner}" if found.owner else "has no writer"
     state = "is sealed" if found.sealed else written
-    print_line(f"{found.name} {state}; {counted(found.records, 'record')} in completed segments")
+    print_line(f"{found.name} {state}; {counted(found.records, 'record')} in completed segments; {space_text(usage)}")
     print_table(
         None,
         ["segment", "ledger", "state", "records", "txids", "completed"],
@@ -162,13 +172,18 @@ def truncate(
     elif names := at.run(lambda namespace, _: StreamManager(namespace, name).overtaken(before)):
         confirm_on_terminal(f"Truncate records of {stream} that are unread by {', '.join(names)}?", force)
 
-    done = at.run(lambda ns, _: StreamManager(ns, name).truncate(life, before, delete_now), doing=f"truncating {name}")
+    done = at.run(
+        lambda ns, _: explained(ns, name, StreamManager(ns, name).truncate(life, before, delete_now), retention=False),
+        doing=f"truncating {name}",
+    )
     _print_retained(name, at.target(), done, as_json)
 
 
 def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Apply a stream's retention policy once. Without a policy, nothing is deleted."""
-    _print_retained(name, at.target(), at.run(lambda ns, _: ns.purge(name), doing=f"purging {name}"), as_json)
+    target = at.target()
+    done = at.run(lambda ns, _: explained(ns, name, ns.purge(name), retention=True), doing=f"purging {name}")
+    _print_retained(name, target, done, as_json)
 
 
 def compact(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:

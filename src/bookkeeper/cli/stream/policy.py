@@ -12,11 +12,12 @@ import typer
 
 from ... import Codec, Compression, Namespace, RetentionMode, StreamPolicy, Visibility
 from ...runtime import Runtime
-from ...streams.internal import change_policy, policy_in_force, shown_policy
+from ...streams.internal import change_policy, policy_in_force, shown_policy, stream_usage
 from ...units import parse_duration, parse_size
 from ..options import ForceOption, JsonOption, duration_option, size_option
 from ..output import EXIT_USAGE, confirm, fail, print_json, print_notice, print_table
 from .common import NamespaceOptions
+from .space import explain_space
 
 
 class CompressionName(StrEnum):
@@ -167,6 +168,8 @@ def policy(
             print_notice(f"changed the policy of {target}")
             if values.get("merge") and not await namespace.context.defaults.merging_enabled():
                 print_notice("warning: nothing is merged until you run `bookkeeper stream enable-merging`")
+            if name is not None and any(values.get(each) is not None for each in ("max_age", "max_bytes")):
+                await explain_space(stream_usage(namespace, name))
         return await policy_in_force(namespace, name)
 
     shown = shown_policy(at.run(work))

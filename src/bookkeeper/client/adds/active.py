@@ -36,6 +36,7 @@ class ActiveWriter:
         *,
         version: int,
         write_flags: WriteFlag,
+        high_priority: bool = False,
     ) -> None:
         """Allocate what a writer needs to start or resume appending. `keeper` holds its last entry id and LAC."""
         config = context.config
@@ -45,10 +46,11 @@ class ActiveWriter:
             distribution,
             keeper,
             owner,
-            add_encoder(version, digest, master_key, write_flags=write_flags),
+            add_encoder(version, digest, master_key, write_flags=write_flags, high_priority=high_priority),
             version=version,
             quorum_timeout=config.addEntryQuorumTimeoutSec,
         )
+        adds.placement = context.placement_for(high_priority)
         sender = self.sender = adds.sender
         blocked = context.send_scheduler.blocked
         self.gate = AppendGate(context.runtime, config, keeper.window, sender.writable, blocked, sender)

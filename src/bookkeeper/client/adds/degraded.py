@@ -24,7 +24,7 @@ from ...protocol.messages import FREE_SPACE, GetBookieInfoRequest
 from ...quorum.ensemble import EnsembleKeeper
 from ...runtime.waiting.backoff import Backoff
 from ...types import BookieId
-from ..context import ClientContext
+from ..context import ClientContext, Placement
 from .pipeline import AddPipeline
 
 log = logging.getLogger(__name__)
@@ -127,13 +127,17 @@ class DegradedWrites:
                 return
 
     @property
+    def _placement(self) -> Placement:
+        return self._context.placement if self._adds is None else self._adds.placement
+
+    @property
     def _stopped(self) -> bool:
         return self._adds is None or self._adds.stopped is not None
 
     async def _reconsider(self, index: int, bookie: BookieId) -> None:
         """Resume writing to a failed bookie if it has recovered. Otherwise schedule its replacement, if one exists."""
         keeper, now = self._keeper, self._context.runtime.now
-        back = now() >= self._not_before.get(bookie, 0.0) and await _responds(self._context, bookie)
+        back = now() >= self._not_before.get(bookie, 0.0) and await _responds(self._context, self._placement, bookie)
         if self._stopped or keeper.held or keeper.skipped.get(index) != bookie:
             return
         assert self._adds is not None
@@ -153,11 +157,11 @@ class DegradedWrites:
         assert self._adds is not None
         pacing = self._adds.pacing
         for bookie in pacing.due_for_probe(self._context.runtime.now()) if self._keeper.skipped else ():
-            if bookie not in self._keeper.ensemble and await _responds(self._context, bookie):
+            if bookie not in self._keeper.ensemble and await _responds(self._context, self._placement, bookie):
                 pacing.pardon(bookie)
 
     def _has_spare(self, index: int) -> bool:
-        placement, ensemble = self._context.placement, self._keeper.ensemble
+        placement, ensemble = self._placement, self._keeper.ensemble
         barred = self._adds.pacing.barred() if self._adds is not None else []
         if all(bookie in ensemble or bookie in barred for bookie in placement.writable) or self.metadata_full:
             return False
@@ -191,9 +195,9 @@ class DegradedWrites:
                 self._unmarked |= bookies
 
 
-async def _responds(context: ClientContext, bookie: BookieId) -> bool:
+async def _responds(context: ClientContext, placement: Placement, bookie: BookieId) -> bool:
     """Whether the bookie is writable and reachable. All writers of a client share one probe per bookie."""
-    if context.closed or bookie not in context.placement.writable:
+    if context.closed or bookie not in placement.writable:
         return False
     probe = context.probes.get(bookie)
     if probe is None:

@@ -15,7 +15,14 @@ RECOVERY_FLAGS = int(Flags.RECOVERY_ADD | Flags.HIGH_PRIORITY)
 
 @lru_cache(maxsize=64)
 def add_encoder(
-    version: int, digest: Digest, master_key: bytes, *, recovery: bool = False, write_flags: WriteFlag = WriteFlag.NONE
+    version: int,
+    digest: Digest,
+    master_key: bytes,
+    *,
+    recovery: bool = False,
+    write_flags: WriteFlag = WriteFlag.NONE,
+    high_priority: bool = False,
 ) -> AddEncoder:
     """Return the encoder of add requests for these settings. Ledgers with equal settings share it."""
-    return AddEncoder(version, master_key, digest, RECOVERY_FLAGS if recovery else 0, int(write_flags))
+    flags = RECOVERY_FLAGS if recovery else int(Flags.HIGH_PRIORITY) if high_priority else 0
+    return AddEncoder(version, master_key, digest, flags, int(write_flags))

@@ -91,7 +91,7 @@ class AddPipeline:
 
     __slots__ = (
         "__weakref__", "_causes", "_context", "_deadlines", "_distribution", "_ledger_id", "_owner", "_version", "end",
-        "keeper", "on_capacity", "pacing", "sender", "stopped", "window",
+        "keeper", "on_capacity", "pacing", "placement", "sender", "stopped", "window",
     )  # fmt: skip
 
     def __init__(
@@ -119,6 +119,7 @@ class AddPipeline:
         self.pacing = ChangePacing(quorum_timeout)
         self._causes: dict[BookieId, BKError | int] = {}  # the latest failure of each bookie
         self._context = context
+        self.placement = context.placement
         self._ledger_id = ledger_id
         self._distribution = distribution
         self._version = version
@@ -237,7 +238,7 @@ class AddPipeline:
         if self.window.can_skip(self.keeper.unreplaced(self.keeper.ensemble)):
             barred = self.pacing.barred()
         else:
-            barred = self.pacing.barred_without_quorum(self._context.placement.writable, self._context.runtime.now())
+            barred = self.pacing.barred_without_quorum(self.placement.writable, self._context.runtime.now())
         owner._change_ensemble(replace(change, barred=tuple(barred)))
 
     def _retry(self) -> None:
@@ -247,7 +248,7 @@ class AddPipeline:
     def _acks_span_domains(self, acked: int) -> bool:
         bookies = [bookie for index, bookie in enumerate(self.keeper.ensemble) if acked >> index & 1]
         schedule = self._distribution
-        return bool(self._context.placement.acks_span_domains(bookies, schedule.write_quorum, schedule.ack_quorum))
+        return bool(self.placement.acks_span_domains(bookies, schedule.write_quorum, schedule.ack_quorum))
 
     # --- time ---
 
@@ -320,7 +321,7 @@ class AddPipeline:
         quorum = self._distribution.ack_quorum
         if cause := self._context.bookies.handshake_failure(failed):
             return f"not enough bookies accept this client for ack quorum {quorum}: {cause}"
-        writable = self._context.placement.writable
+        writable = self.placement.writable
         spares = [bookie for bookie in self._causes if bookie in writable and bookie not in self.keeper.ensemble]
         causes = {bookie: self._cause(bookie) for bookie in [*failed, *spares[-MAX_CAUSES:]]}
         why = (

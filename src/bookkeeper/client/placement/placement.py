@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
+from functools import cached_property
 from itertools import chain, combinations, islice
 from typing import TypeVar
 
@@ -220,6 +221,10 @@ class EnsemblePlacement:
     def read_only(self) -> tuple[BookieId, ...]:
         return self.bookies.readonly
 
+    @cached_property
+    def high_priority(self) -> EnsemblePlacement:
+        return _HighPriorityPlacement(self)
+
     async def changed(self, writable: tuple[BookieId, ...]) -> None:
         await self.bookies.changed(writable)
 
@@ -274,7 +279,7 @@ class EnsemblePlacement:
         if self._outside_version != self._mapping.version or len(self._outside) > MAX_CACHED_GROUPS:
             self._outside, self._outside_version = {}, self._mapping.version
         if groups not in self._outside:
-            tiers = {bookie: groups.tier(self.groups(bookie)) for bookie in (*self.bookies.writable, *self._left)}
+            tiers = {bookie: groups.tier(self.groups(bookie)) for bookie in (*self.writable, *self._left)}
             self._outside[groups] = [
                 frozenset(bookie for bookie, tier in tiers.items() if tier is None or tier > worst)
                 for worst in sorted({tier for tier in tiers.values() if tier is not None})
@@ -514,10 +519,10 @@ class EnsemblePlacement:
                     return ask(placed.policy, Exclusion(placed.topology, self.draw, never, refuses))
                 except NotEnoughBookiesError as error:
                     refusal = error
-            if not any(map(self._in_quarantine, set(self.bookies.writable).difference(never, outside))):
+            if not any(map(self._in_quarantine, set(self.writable).difference(never, outside))):
                 break
         assert refusal is not None
-        writable = self.bookies.writable
+        writable = self.writable
         if not self._share_hosts and len(writable) > (machines := self.machines.count(writable)):
             raise NotEnoughBookiesError(
                 f"{refusal}. The {len(writable)} writable bookies are on {machines} machines, and an ensemble must be "
@@ -544,7 +549,7 @@ class EnsemblePlacement:
 
     def _follow(self) -> None:
         """Bring the topology that placement uses up to date with the registered bookies and their locations."""
-        writable, read_only = self.bookies.writable, self.bookies.readonly
+        writable, read_only = self.writable, self.bookies.readonly
         self._forget_the_long_gone()
         version = self._locations.version + self.machines.version
         if self._followed == (writable, read_only, version):
@@ -563,7 +568,7 @@ class EnsemblePlacement:
 
     def _choosable(self) -> list[BookieId]:
         """List the writable bookies whose machine is known."""
-        return [bookie for bookie in self.bookies.writable if bookie not in self.machines.unread]
+        return [bookie for bookie in self.writable if bookie not in self.machines.unread]
 
     def _forget_the_long_gone(self) -> None:
         if not self._left:
@@ -606,3 +611,42 @@ class EnsemblePlacement:
         if region_of(self._locations.of(bookie)) == region_of(local):
             return found
         return ReplicaClass.REMOTE if found is ReplicaClass.LOCAL else ReplicaClass.REMOTE_FAIL
+
+
+class _HighPriorityPlacement(EnsemblePlacement):
+    """Counts read-only bookies as writable if the others do not suffice, because full ones accept high-priority adds.
+
+    It shares the started placement's knowledge of the cluster, and has only a topology of its own.
+    """
+
+    def __init__(self, normal: EnsemblePlacement) -> None:
+        vars(self).update(vars(normal))
+        self._normal = normal
+        self._now = _Placed(type(normal._now.policy), self.draw, self._config, self.machines.of)
+        self._now.policy.local_location = self._locations.local
+        self._stable, self._left, self._followed = None, {}, ((), (), -1)
+
+    @property
+    def writable(self) -> tuple[BookieId, ...]:
+        return tuple(sorted({*self.bookies.writable, *self.bookies.readonly}))
+
+    def new_ensemble(
+        self, quorums: Quorums, custom_metadata: Mapping[str, bytes], excluded: Iterable[BookieId] = ()
+    ) -> list[BookieId]:
+        excluded = list(excluded)
+        with suppress(NotEnoughBookiesError):
+            return self._normal.new_ensemble(quorums, custom_metadata, excluded)
+        return super().new_ensemble(quorums, custom_metadata, excluded)
+
+    def replace(
+        self,
+        quorums: Quorums,
+        custom_metadata: Mapping[str, bytes],
+        ensemble: Sequence[BookieId],
+        index: int,
+        excluded: Iterable[BookieId] = (),
+    ) -> BookieId:
+        excluded = list(excluded)
+        with suppress(NotEnoughBookiesError):
+            return self._normal.replace(quorums, custom_metadata, ensemble, index, excluded)
+        return super().replace(quorums, custom_metadata, ensemble, index, excluded)

@@ -338,6 +338,20 @@ const group = (data, parameters) => [
   pager("group", parameters, data.next),
 ];
 
+// --- space ---
+
+const holders = ({ held_by }) => Object.entries(held_by).map(([name, size]) => `${name} (${bytes(size)})`).join(", ") || null;
+
+const space = (data, parameters) => [
+  card("By size", "before replication", table(data.rows, [
+    ["Topic or stream", (row) => named(row.view, row.name, parameters), "payload"],
+    ["Total", (row) => bytes(row.total) + (row.exact ? "" : "+"), "number"],
+    ...["live", "truncated", "replaced", "held"].map((reason) => [sentence(reason), (row) => bytes(row[reason]), "number"]),
+    ["By subscribers", holders, "payload"],
+  ], parameters.q ? "No name matches." : "No topics or streams.")),
+  pager("space", parameters, data.next),
+];
+
 export const VIEWS = {
   cluster: { tab: "cluster", render: cluster },
   bookies: { tab: "bookies", render: bookies },
@@ -350,4 +364,5 @@ export const VIEWS = {
   topic: { tab: "topics", render: topic },
   groups: { tab: "groups", render: groups, controls: nameSearch("groups", "group") },
   group: { tab: "groups", render: group },
+  space: { tab: "space", render: space, controls: nameSearch("space", "topic") },
 };

@@ -42,7 +42,9 @@ def too_few_bookies(snapshot: Snapshot) -> Finding | None:
         Severity.DANGER if len(snapshot.writable) < in_use else Severity.WARNING,
         f"{what}: ledgers with ensemble size {needed} cannot be created on running bookies alone, and failed bookies "
         "cannot be replaced",
-        "start more bookies, such as any that are down, or use a smaller ensemble size",
+        "make the read-only bookies writable, or add bookies"
+        if snapshot.read_only and not snapshot.down
+        else "start more bookies, such as any that are down, or use a smaller ensemble size",
     )
 
 

@@ -16,7 +16,10 @@ from ..snapshot import LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, listed, restart_advice, some_ledgers
 
 RESTORE_DISK = "bookkeeper disks restore DIRECTORY"
-RETENTION = "For streams and topics, check their retention and subscribers: see 'Full disks' in docs/failures.md"
+RETENTION = (
+    "Free streams and topics through their retention and subscribers, never by deleting ledgers. Further findings "
+    "name any that hold much space; see 'Full disks' in docs/failures.md"
+)
 
 
 def refilling(snapshot: Snapshot) -> Finding | None:
@@ -169,7 +172,7 @@ def out_of_inodes(snapshot: Snapshot) -> Finding | None:
         "out-of-inodes",
         Severity.WARNING,
         f"almost no inodes are free on {found}",
-        "remove files that are not the bookie's (`df -i`), or delete ledgers; the bookie becomes writable by itself",
+        "remove files that are not the bookie's (`df -i`), or delete data; the bookie becomes writable by itself",
     )
 
 
@@ -223,7 +226,7 @@ def _disk_remedy(disk: DiskReport) -> str:
         return "keep the files from before a disk failure: they may have the only copy of some entries"
     if disk.kinds == ["journal"]:
         return "never delete journal files: they go once the ledger disks have space for their entries"
-    return "add a disk with `bookkeeper disks add`, or delete ledgers"
+    return "add a disk with `bookkeeper disks add`, or delete data"
 
 
 def nearly_full(snapshot: Snapshot) -> Finding | None:
@@ -238,5 +241,5 @@ def nearly_full(snapshot: Snapshot) -> Finding | None:
         "nearly-full",
         Severity.WARNING,
         f"disks nearly full: {used}",
-        f"add bookies or disks, or delete ledgers; at `diskUsageThreshold` they become read-only. {RETENTION}",
+        f"add bookies or disks, or delete data; at `diskUsageThreshold` they become read-only. {RETENTION}",
     )

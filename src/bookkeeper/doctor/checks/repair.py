@@ -74,7 +74,7 @@ def no_headroom(snapshot: Snapshot) -> Finding | None:
         Severity.WARNING,
         f"the loss of {shortage.machine} could not be repaired: it holds {shortage.needed >> 20:,} MB, and the others "
         f"have {shortage.room >> 20:,} MB free below {snapshot.thresholds.disk_full:.0%}",
-        "add bookies or disks, or delete ledgers; see docs/sizing.md",
+        "add bookies or disks, or delete data; see docs/sizing.md",
     )
 
 
@@ -86,7 +86,7 @@ def repair_needs_space(snapshot: Snapshot) -> Finding | None:
         Severity.WARNING,
         f"repair cannot finish: {shortage.machine} held {shortage.needed >> 20:,} MB, and the running bookies have "
         f"{shortage.room >> 20:,} MB free below {snapshot.thresholds.disk_full:.0%}",
-        f"{restart_advice(snapshot)}, add bookies or disks, or delete ledgers. Repair then continues by itself",
+        f"{restart_advice(snapshot)}, add bookies or disks, or delete data. Repair then continues by itself",
     )
 
 

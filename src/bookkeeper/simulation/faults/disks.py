@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 
-from ..world.disk import DiskFaults
+from ..world.cluster import SimulatedCluster
+from ..world.disk import CAPACITY, DiskFaults
 from .nemesis import Nemesis
 from .plan import Fault, Group, Target, fault
 
@@ -38,6 +39,17 @@ def fill_all_disks(nemesis: Nemesis, fault: Fault) -> bool:
 @fault("ledger disk is full", Group.HARDENING)
 def fill_ledger_disk(nemesis: Nemesis, fault: Fault) -> bool:
     return nemesis.set_for(fault.duration, _faults(nemesis, fault), "full_below", "/ledgers", None)
+
+
+FULL, ONLY_RESERVE = 0.04, 2.5 * (1 << 20) / CAPACITY
+"""Free shares of a disk at which a bookie is read-only, and at which its journal has room only for recovery."""
+
+
+def leave_free(cluster: SimulatedCluster, name: str, share: float) -> None:
+    """Set the share of a bookie's disk that other programs leave free, and have the bookie notice it."""
+    cluster.machine(name).disk.free_share = share
+    if (bookie := cluster.bookies.get(name)) is not None and bookie.serving:
+        bookie.parts.disks.check_soon()
 
 
 @fault("index is full", Group.HARDENING)

@@ -144,6 +144,8 @@ class SimulatedDisk:
         """Seconds by which slow key-value store accesses will delay the current worker thread call."""
         self._unmounted: dict[str, _Mount] = {}
         self._unsynced_moves: list[tuple[str, str]] = []  # renamed directories, oldest first
+        self.free_share = 1.0
+        """At most this share of the disk is reported as free. Writes are not affected."""
         self.volumes: dict[str, Volume] = {}
         """The mount points that are file systems of their own. All other paths share one of `CAPACITY` bytes."""
         self.sync_errors: dict[str, float] = {}
@@ -612,4 +614,5 @@ class SimulatedFiles(Files):
             return DiskUsage(total=disk.volumes[root].size, usable=free, device=2 + list(disk.volumes).index(root))
         used = sum(len(inode.seen) for inode in self._disk.names.values())
         usable = self._disk.given_back if self._disk.is_full(path) else CAPACITY - used
+        usable = min(usable, int(CAPACITY * disk.free_share))
         return DiskUsage(total=CAPACITY, usable=usable, device=1 if self._disk.is_mounted(path) else 0)

@@ -120,6 +120,8 @@ class Compactor:
         self._cleaned_bytes = 0
         """The part of these that was published."""
         self._ledger_sizes: dict[int, int] = {}
+        self._high_priority = False
+        """Whether it writes to full bookies. Only a requested compaction that frees its sources at once may."""
 
     def _earliest_ms(self) -> int:
         return self._clock.earliest + int((self._context.runtime.now() - self._started) * 1000)
@@ -158,6 +160,7 @@ class Compactor:
         self, policy: CompactionPolicy | None, rule: MergeRule | None, grace: float, force: bool
     ) -> bool:
         """Do the merges and the compaction that are due. Return whether there were any."""
+        self._high_priority = force and not grace
         merged = rule is not None and await self._merge_if_due(rule, grace, 0)
         if policy is None or not await self._compact_if_due(policy, force):
             return merged
@@ -290,7 +293,7 @@ class Compactor:
     async def _publishing(self, planned: Sequence[SegmentMetadata]) -> AsyncIterator[tuple[Publication, Source]]:
         """Prepare to rewrite segments, and discard the unpublished ledgers if that fails."""
         await self._truncation.finish()
-        ledgers = await self._context.ledgers_of(self._paths.name)
+        ledgers = (await self._context.ledgers_of(self._paths.name)).prioritised(self._high_priority)
         publication = Publication(self._context.tree, self._records, ledgers, planned, self._latest_ms)
         source = Source(self._history, partial(self._step, publication))
         try:

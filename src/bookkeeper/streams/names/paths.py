@@ -54,6 +54,9 @@ RETIRED_NAMES = 16_384
 KAFKA = ".kafka"
 """The directory of a namespace's topics and brokers."""
 
+GROUP_LOGS = "__consumer_offsets"
+"""The parent of the streams that store Kafka's consumer groups."""
+
 INPROGRESS = "inprogress_"
 COMPLETED = "logrecs_"
 

@@ -229,6 +229,13 @@ class Truncation:
                 return gone
         raise self._too_busy()
 
+    async def free(self) -> list[SegmentMetadata]:
+        """Like `delete_truncated`, but also delete the newest completed segment's ledger if that is fully truncated."""
+        deleted = await self.delete_truncated()
+        if (left := await self._list.refresh(focus=Focus(0))) and left[0].truncation is TRUNCATED:
+            await self.delete_ledger_of(left[0])
+        return deleted
+
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
         for segment in (listed := await self._list.refresh(focus=Focus(newest.number))):

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from ...errors import StreamMetadataError
 from ...record_format import RecordFormat, Style
-from ..names.paths import KAFKA
+from ..names.paths import GROUP_LOGS, KAFKA
 from .errors import InvalidTopicError
 
 DIRECTORY = KAFKA
 NO_LEADER = -1
 
-OFFSETS_TOPIC = "__consumer_offsets"
+OFFSETS_TOPIC = GROUP_LOGS
 """Holds the consumer groups. Its records are not in Kafka's format, so clients do not see it."""
 
 _COMPACTION_ENABLED = "compaction.enabled"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -168,3 +169,18 @@ def test_unflushed_entries_count_against_the_free_space():
     assert step(disks, 50).full is not None
     disks.unflushed.clear()
     assert step(disks, 90).full is None
+
+
+@pytest.mark.parametrize("total", [400 << 20, 4 << 30, 1 << 40])
+@pytest.mark.parametrize(("free", "accepted"), [(0.025, True), (0.0005, False)])
+def test_by_default_a_full_disk_of_any_size_has_room_for_groups_and_recovery(total, free, accepted) -> None:
+    """A flush may overshoot the threshold up to 97.5%."""
+    config = ServerConfiguration()
+    watches = [
+        DiskWatch("ledger", ["d"], DiskLimits.of(config)),
+        DiskWatch("journal", ["d"], DiskLimits.of_journals(config)),
+    ]
+    for each in watches:
+        each.update({"d": DiskUsage(total, int(free * total), 1)})
+    verdict = judge(watches, False)
+    assert (bool(verdict.full), verdict.high_priority_allowed, verdict.exceeds_reserve) == (True, accepted, accepted)

@@ -7,7 +7,7 @@ Retention or DeleteRecords keeps emptying a third topic, whose producer loses re
 Every record that a producer reports as delivered must be in the log, at its reported offset, and after that producer's
 earlier records. It is there once, unless the producer gave up on an earlier batch. A leader epoch has one leader.
 Every fetched record must be in the final log, and no offset may be reported as out of range. The group must process
-every record, and never get a committed offset that is lower than an acknowledged one.
+every record, and never get a committed offset that is lower than an acknowledged one. It also continues on full disks.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from ....streams.topics import Topics
 from ....streams.topics.errors import TopicExistsError, TopicNotFoundError
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
+from ...faults.disks import FULL, ONLY_RESERVE, leave_free
 from ..broker.brokers import SimulatedBrokers
 from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
 from ..broker.producer import SimulatedProducer
@@ -224,8 +225,8 @@ class BrokerWorkload(Preset):
             await self.brokers.start(name)
 
     async def disturb(self) -> None:
-        """Sometimes stop a broker cleanly, or cut it off from the Kafka clients or the bookies."""
-        kinds = "stop broker", "cut clients off", "cut bookies off", "", ""
+        """Sometimes stop a broker cleanly, cut it off from the Kafka clients or the bookies, or fill the disks."""
+        kinds = "stop broker", "cut clients off", "cut bookies off", "fill disks", "fill disks", "", ""
         name, kind = self.rng.choice(self.brokers.names), self.rng.choice(kinds)
         await asyncio.sleep(self.rng.uniform(0, 4))
         if not kind or name not in self.brokers.running or not self.sim.allow_fault(kind, name):
@@ -234,12 +235,33 @@ class BrokerWorkload(Preset):
             with suppress(Died):
                 await self.brokers.stop(name)
             self.brokers.kill(name)
+        elif kind == "fill disks":
+            await self._fill_disks()
         elif kind == "cut bookies off":
             await self._cut_bookies_off(name)
         else:
             self.sim.cut(name, CLIENTS)
             await asyncio.sleep(self.rng.uniform(0.5, 6))
             self.sim.cut(name, CLIENTS, False)
+
+    async def _fill_disks(self) -> None:
+        """Keep the bookies full until the group has rebalanced, and has committed every acknowledged record."""
+        shares = [FULL, FULL, FULL, self.rng.choice((1.0, FULL, ONLY_RESERVE))]
+        for name, share in zip(self.rng.sample(self.cluster.names, self.bookies), shares, strict=True):
+            leave_free(self.cluster, name, share)
+        await asyncio.sleep(self.rng.uniform(1, 4))
+        assignments = self.counts["assignments"]
+        self.consumers.append(self.watch(self.sim.begin(CLIENTS, self.consumer())))
+        for _ in range(120):
+            await asyncio.sleep(1)
+            drained = all(offset < self.committed[partition] for partition, offset in self.acknowledged.values())
+            if drained and self.counts["assignments"] > assignments:
+                break
+        else:
+            raise Violation("the group makes no progress on full disks")
+        self.counts["groups on full disks"] += 1
+        for name in self.cluster.names:
+            leave_free(self.cluster, name, 1.0)
 
     async def _cut_bookies_off(self, name: str) -> None:
         """Keep a broker from the bookies until the producers have finished, which they must do without it."""
@@ -274,7 +296,7 @@ class BrokerWorkload(Preset):
         sim = self.sim
         await asyncio.sleep(self.rng.uniform(0, 1))
         self.producing = False
-        await sim.until(lambda: all(task.done() for task in self.writers), 120)
+        await sim.until(lambda: all(task.done() for task in self.writers), 150)
         await sim.until(
             lambda: sum(each.cluster.active for each in self.brokers.running.values()) == len(self.brokers.names)
         )

@@ -1,0 +1,123 @@
+"""Groups continue on full bookies, and deletions free them (spec broker §5.1)."""
+
+import asyncio
+
+import pytest
+
+from bookkeeper.broker.errors import Code
+from bookkeeper.errors import BookKeeperError
+from bookkeeper.simulation.faults.disks import FULL, ONLY_RESERVE, leave_free
+from bookkeeper.simulation.workloads.broker.client import KafkaRecord
+from bookkeeper.streams.topics.usage import stream_usage
+
+from .rig import batch_of, simulated
+from .test_groups import Member, form
+from .test_partitions import delete_records
+
+GROUP_LOG = "__consumer_offsets/0"
+
+
+async def fill(k, share=FULL, names=None):
+    for name in names or k.sim.cluster.names:
+        leave_free(k.sim.cluster, name, share)
+    await asyncio.sleep(2)
+
+
+async def group_bookies(k):
+    ledger = await k.ns.context.ledgers.metadata((await k.ns.info(GROUP_LOG)).segments[-1].ledger_id)
+    return {bookie.partition(":")[0] for bookie in ledger.last_ensemble[1]}
+
+
+@pytest.mark.parametrize("before", ["nothing", "commit", "restart", "stop a bookie"])
+@simulated()
+async def test_a_group_joins_and_commits_while_producers_are_refused(k, before):
+    await k.create(), await k.send(b"a")
+    if before != "nothing":
+        await k.commit(0)
+    await fill(k)
+    if before == "stop a bookie":
+        await k.sim.cluster.stop_bookie("b1")
+    if before in ("restart", "stop a bookie"):
+        await k.restart()
+    await form(member := Member(k))
+    assert (await k.values(), await member.commit(k, 1)) == ([b"a"], Code.NONE)
+    assert (await k.client.produce("t", 0, batch_of(b"refused")))["error_code"]
+    segments = (await k.ns.info(GROUP_LOG)).segments
+    await asyncio.sleep(30)
+    assert ((await k.ns.info(GROUP_LOG)).segments, await k.committed()) == (segments, 1)
+    await k.ns.groups.reset("g", "earliest")
+    assert await k.committed() == 0
+    await fill(k, 1.0)
+    assert await k.send(b"b") == 1
+
+
+@pytest.mark.parametrize("cause", ["reserve", "operator"])
+@simulated(bookies=5)
+async def test_only_recovery_uses_the_reserve_or_overrides_an_operator(k, cause):
+    """BI-18."""
+    await k.create(), await k.send(b"a"), await k.commit(0)
+    await fill(k, ONLY_RESERVE if cause == "reserve" else FULL)
+    for bookie in k.sim.cluster.bookies.values():
+        bookie.state.manual = cause == "operator"
+    k.client.timeout = 120
+    assert (await k.client.commit("g", "t", 0, 1))["error_code"]
+    await k.restart()
+    assert (await k.values(), await k.committed()) == ([b"a"], 0)
+    for bookie in k.sim.cluster.bookies.values():
+        bookie.state.manual = False
+    await fill(k)
+    assert await k.commit(1) is Code.NONE
+
+
+@simulated(bookies=6)
+async def test_groups_prefer_writable_bookies_and_replace_those_that_refuse(k):
+    await k.create(), await k.commit(0)
+    await fill(k, names=(first := sorted(await group_bookies(k))))
+    await asyncio.sleep(5)
+    second = await group_bookies(k)
+    assert second.isdisjoint(first)
+    await fill(k, ONLY_RESERVE, sorted(second))
+    for offset in (1, 2):
+        assert not (await k.client.commit("g", "t", 0, offset))["error_code"]
+    assert await group_bookies(k) == set(first)
+
+
+@pytest.mark.parametrize("writer", ["idle", "refused", "killed"])
+@pytest.mark.parametrize("how", ["DeleteRecords", "retention"])
+@simulated()
+async def test_a_deletion_removes_the_ledgers_within_half_a_minute(k, how, writer):
+    await k.create(), await k.send(b"a", producer=(1, 0, 0)), await asyncio.sleep(1)
+    await fill(k)
+    if writer == "refused":
+        assert (await k.client.produce("t", 0, batch_of(b"refused")))["error_code"]
+    elif writer == "killed":
+        await k.restart()
+    assert (await stream_usage(k.ns, "t/0")).total
+    await (k.configure(retention_ms=1000) if how == "retention" else delete_records(k, -1))
+    await asyncio.sleep(30)
+    assert not (await stream_usage(k.ns, "t/0")).total
+    await fill(k, 1.0)
+    assert [await k.send(b"a", producer=(1, 0, sequence)) for sequence in (0, 1)] == [0, 1]
+
+
+@simulated(log_cleaner_enable=False)
+async def test_only_a_requested_compaction_without_a_grace_period_uses_full_bookies(k):
+    await k.create(cleanup_policy="compact")
+    await k.send(*[KafkaRecord(b"v", b"k")] * 9), await k.ns.recover("t/0"), await fill(k)
+    for force in (True, False):
+        with pytest.raises(BookKeeperError, match="bookies"):
+            await k.ns.compact("t/0", force=force)
+        await k.configure(file_delete_delay_ms="0")
+    assert (await k.ns.compact("t/0", force=True)).removed == 8
+
+
+@simulated()
+async def test_sizes_are_lower_bounds_while_the_bookies_are_down(k):
+    await k.create(), await k.send(bytes(10_000)), await k.ns.recover("t/0"), await k.send(bytes(20_000))
+    await asyncio.sleep(1)
+    usage = await stream_usage(k.ns, "t/0")
+    assert (usage.total // 1000, usage.exact) == (30, True)
+    for name in k.sim.cluster.names:
+        k.sim.cut("client", name)
+    usage = await stream_usage(k.ns, "t/0")
+    assert (usage.total // 1000, usage.exact) == (10, False)
