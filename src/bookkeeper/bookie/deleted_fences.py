@@ -21,6 +21,7 @@ from .storage.gc.steps import in_steps
 log = logging.getLogger(__name__)
 
 NAME = "DELETED_FENCES"
+NOT_SAVED = "cannot save the fences of deleted ledgers in %s, will retry: %s"
 
 
 class _Pass(NamedTuple):
@@ -36,7 +37,7 @@ _FORMAT = RecordFormat(_Record, "fences of deleted ledgers", Style.CHECKSUMMED, 
 
 
 class DeletedFences:
-    """Keeps a copy of the list in each ledger directory."""
+    """Keeps a copy of the list in each ledger and journal directory, so that no single file is needed."""
 
     def __init__(self, runtime: Runtime, directories: Sequence[str], table: LedgerTable) -> None:
         self._runtime = runtime
@@ -48,14 +49,17 @@ class DeletedFences:
     def load(self) -> None:
         """Restore the saved fences. Call after journal replay and before serving. Blocks."""
         passes: list[_Pass] = []
+        copies = []
         for path in self._paths:
             try:
                 if record := _FORMAT.decode_or_none(self._runtime.files.read_bytes(path), warn_about=path):
                     passes += record.passes
+                    copies.append(record)
             except FileNotFoundError:
                 continue
             except OSError as error:
                 log.warning("ignoring %s: %s", path, error)
+        self._unsaved = bool(copies) and copies != copies[:1] * len(self._paths)
         now = self._runtime.now()
         for left, ledger_ids in sorted(passes):
             for ledger_id in ledger_ids:
@@ -88,7 +92,7 @@ class DeletedFences:
             try:
                 self._runtime.files.write_atomically(path, data)
             except OSError as error:
-                log.warning("cannot write %s, will retry: %s", path, error)
+                log.warning(NOT_SAVED, path, error)
                 written = False
                 with suppress(OSError):
                     self._runtime.files.unlink(f"{path}.tmp")

@@ -237,6 +237,10 @@ class LedgerTable:
         """Return whether adds to a stored ledger must be refused after its deletion."""
         return self._storage.is_fenced(ledger_id) or self._storage.is_limbo(ledger_id)
 
+    def remembers_fence(self, ledger_id: int) -> bool:
+        """Return whether a ledger is known to have been fenced and deleted."""
+        return ledger_id in self._deleted
+
     def restore_fence(self, ledger_id: int, seconds: float) -> None:
         """Refuse adds to a ledger that an earlier run deleted. Replay may have recreated it without its fence."""
         if self._storage.ledger_exists(ledger_id):

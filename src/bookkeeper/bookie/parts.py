@@ -89,7 +89,7 @@ def build(
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
     own, paths = identity.bookie_id, [current(root) for root in directories.ledger]
     guard = StoreGuard(runtime, driver, own, paths, storage.ledger_set, ledgers.fence_orphan, storage.has_entries)
-    deleted = DeletedFences(runtime, paths, ledgers)
+    deleted = DeletedFences(runtime, [*dict.fromkeys([*paths, *map(current, directories.journal)])], ledgers)
     storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion, guard.keeps, deleted.save)
     context = Context(runtime, config, storage, journals, ledgers, state, stats, failed)
     service = RequestService(context, disks, checkpointer.flush)

@@ -26,15 +26,9 @@ async def check_bookie(
     """
     storage = bookie.storage
     # Copied first, because the bookie keeps serving requests during the check.
-    fenced = list(promises.fenced)
     lacs = list(promises.explicit_lac.items())
     promised = {ledger_id: promises.must_have(ledger_id) for ledger_id in promises.acked}
-    for ledger_id in fenced:
-        if not history.is_deleted(ledger_id) and not (
-            storage.ledger_exists(ledger_id) and storage.is_fenced(ledger_id)
-        ):
-            raise Violation(f"{name} has forgotten that it fenced ledger {ledger_id}")
-    _check_packed(name, storage, promises, history)
+    _check_fences(name, bookie, promises, history)
     for ledger_id, lac in lacs:
         body = storage.explicit_lac(ledger_id)
         known = -1 if body is None else LAC_HEADER.unpack_from(body)[1]
@@ -47,12 +41,20 @@ async def check_bookie(
     return compared
 
 
-def _check_packed(name: str, storage: LedgerStorage, promises: BookiePromises, history: History) -> None:
-    """Check that the fences that were packed at earlier checks are still in force, in either form."""
-    for ledger_id in promises.packed:
-        if not history.is_deleted(ledger_id) and not storage.is_fenced(ledger_id):
-            raise Violation(f"{name} has forgotten the packed fence of ledger {ledger_id}")
-    for packed in storage.packed_fences():
+def _check_fences(name: str, bookie: Bookie, promises: BookiePromises, history: History) -> None:
+    """Check that acknowledged fences, and those that were packed at earlier checks, are still in force in any form."""
+
+    def is_forgotten(ledger_id: int) -> bool:
+        if bookie.storage.is_fenced(ledger_id):
+            return False
+        excused = ledger_id in promises.unsaved or bookie.parts.ledgers.remembers_fence(ledger_id)
+        return not (excused and history.is_deleted(ledger_id))
+
+    for ledger_id in filter(is_forgotten, promises.fenced):
+        raise Violation(f"{name} has forgotten that it fenced ledger {ledger_id}")
+    for ledger_id in filter(is_forgotten, promises.packed):
+        raise Violation(f"{name} has forgotten the packed fence of ledger {ledger_id}")
+    for packed in bookie.storage.packed_fences():
         promises.packed.update(dict.fromkeys(packed.between(0, MAX_LEDGER_ID + 1)))
 
 

@@ -65,6 +65,8 @@ class BookiePromises:
     """The ledgers whose fences were found packed since the bookie last lost data."""
     fenced: dict[int, None] = field(default_factory=dict)
     """The ledgers for which the bookie has responded to a fencing request."""
+    unsaved: set[int] = field(default_factory=set)
+    """The ledgers that were fenced when the bookie lost data, or could not save the fences of deleted ledgers."""
     explicit_lac: dict[int, int] = field(default_factory=dict)
     """For each ledger, the highest explicit LAC that this bookie has acknowledged."""
     surplus: set[int] = field(default_factory=set)
@@ -89,13 +91,17 @@ class BookiePromises:
         self.lost = {ledger_id: dict(entries) for ledger_id, entries in self.acked.items()}
         self.explicit_lac.clear()
         self.packed.clear()
+        self.fences_unsaved()
+
+    def fences_unsaved(self) -> None:
+        self.unsaved.update(self.fenced, self.packed)
 
     def restarted(self, deleted: Callable[[int], bool]) -> None:
-        """Stop expecting deleted ledgers to be fenced, because a bookie forgets those fences when it restarts."""
-        for ledger_id in filter(deleted, [*self.fenced]):
-            del self.fenced[ledger_id]
-        for ledger_id in filter(deleted, [*self.packed]):
-            del self.packed[ledger_id]
+        """Stop expecting the `unsaved` fences of deleted ledgers, which the metadata cannot restore. All others must
+        survive a restart (spec bookie-storage §2.7)."""
+        for ledger_id in filter(deleted, self.unsaved):
+            self.fenced.pop(ledger_id, None)
+            self.packed.pop(ledger_id, None)
 
     def has(self, ledger_id: int, entry_id: int) -> bool:
         """Whether the bookie has acknowledged the entry."""

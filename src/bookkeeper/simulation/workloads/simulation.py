@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from ...bookie.deleted_fences import NOT_SAVED
 from ...client.adds.states import WriterState
 from ...client.client import BookKeeper
 from ...client.writable import WritableLedger
@@ -20,6 +21,7 @@ from ..checkers.wire import WireTap
 from ..faults.plan import Fault
 from ..world.cluster import SimulatedCluster
 from ..world.disk import MachineCrashed
+from ..world.loop import MACHINE
 from ..world.trace import LogListener
 from ..world.world import World
 from .options import Options
@@ -124,7 +126,7 @@ class Simulation:
             return task.result() if task.done() else None
 
         try:
-            with LogListener(self.world, self.on_log, self.world.observer):
+            with LogListener(self.world, self._logged, self.world.observer):
                 return self.world.run(supervise())
         finally:
             self._fill_report()
@@ -136,6 +138,11 @@ class Simulation:
         """End the run with `error`. Callbacks use this because the code under test might catch what they raise."""
         if not self._failure.done():
             self._failure.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
+    def _logged(self, record: logging.LogRecord) -> None:
+        if record.msg == NOT_SAVED and self.checked and (process := MACHINE.get()) is not None:
+            self.tap.promises[process.name.partition("#")[0]].fences_unsaved()
+        self.on_log(record)
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
