@@ -475,7 +475,8 @@ class ServerConfiguration(StoreSettings):
     diskUsageWarnThreshold: float = Field(0.90, gt=0, lt=1)
     """Used fraction above which a directory is almost full."""
     diskUsageLwmThreshold: float | None = None
-    """Used fraction below which full directories become writable again. Default: `diskUsageThreshold`."""
+    """Used fraction below which full directories become writable again. Default: a fifth of the way from
+    `diskUsageThreshold` to `diskUsageWarnThreshold`."""
     diskStallTimeoutSec: int = Field(20, ge=0)
     """Seconds after which a sync that has not returned makes the bookie read-only; 0: never. A ledger disk does so only
     once the write cache is full. Not a Java key."""
@@ -658,6 +659,10 @@ class ServerConfiguration(StoreSettings):
     """Entries compacted per second. Default: `compactionRate`."""
     compactionRateByBytes: float = 1000000
     """Bytes compacted per second, with `isThrottleByBytes`."""
+    compactionUnlimitedWhenUrgent: bool = False
+    """Ignore the compaction rate while collection is urgent, unless it was changed at run time. Not a Java key."""
+    compactionPunchHoles: bool = False
+    """On ext4 and XFS, free deleted ledgers' blocks inside entry logs instead of copying the others. Not a Java key."""
     compactionHours: str = ""
     """Times of day in UTC for scheduled compaction, such as `22-6,12:30-14`; empty is all day. Ignored while a disk is
     above `diskUsageWarnThreshold`. Not a Java key."""

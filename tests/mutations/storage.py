@@ -2,6 +2,8 @@
 
 from bookkeeper.bookie.repair.repairer import Repairer
 from bookkeeper.bookie.storage.engines import DB, SORTED
+from bookkeeper.bookie.storage.entry_log import format as fmt
+from bookkeeper.bookie.storage.entry_log import holes
 from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.bookie.storage.index_files.index import FileIndex
 from bookkeeper.bookie.storage.index_files.table import FileTable
@@ -44,9 +46,9 @@ def overwrites_precede_withdrawing_the_checksum(monkeypatch):
 
 @mutation(SORTED_CRASHES)
 def log_is_deleted_before_the_index_sync(monkeypatch):
-    def unsynced(self, moves, give_way, move=FileIndex.move):
+    def unsynced(self, moves, give_way, check=True, move=FileIndex.move):
         pending = set(self.table.pending)
-        moved = move(self, moves, give_way)
+        moved = move(self, moves, give_way, check)
         self.table.pending &= pending
         return moved
 
@@ -60,6 +62,18 @@ def header_changes_without_entries_are_dropped(monkeypatch):
         apply(self, deleted, located, changes, give_way)
 
     monkeypatch.setattr(FileIndex, "apply", only_with_entries)
+
+
+@mutation(Seeds("crashes", violation="a scan of"))
+def holes_precede_the_sync_of_their_fillers(monkeypatch):
+    monkeypatch.setattr(holes, "write_fillers", lambda file, planned: [file.pwrite(h.head, h.offset) for h in planned])
+
+
+@mutation(Seeds("crashes", violation="a scan of"))
+def fillers_precede_the_sync_of_the_header(monkeypatch):
+    monkeypatch.setattr(
+        holes, "mark_header", lambda file, old: file.pwrite(fmt.punched_extents(old), fmt.EXTENT_OFFSET)
+    )
 
 
 @mutation(Seeds(scrubbing=True))

@@ -14,12 +14,16 @@ from tests.support.waiting import wait_until
 MB = 1 << 20
 
 
+def _stored(file):
+    return RealFiles().stored_size(file.path) if file.name.endswith(".log") else file.stat().st_size
+
+
 def _size(directory):
     total = 0
     with suppress(FileNotFoundError), os.scandir(directory) as entries:
         for each in entries:
             with suppress(FileNotFoundError):
-                total += _size(each.path) if each.is_dir() else each.stat().st_size
+                total += _size(each.path) if each.is_dir() else _stored(each)
     return total
 
 

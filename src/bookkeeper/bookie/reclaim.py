@@ -18,7 +18,7 @@ from .file_names import current
 from .journal.journal import Journal
 from .journal.journals import Journals
 from .journal.space import SCARCE_STEP
-from .node.disks import DiskMonitor, DiskVerdict, journal_bytes
+from .node.disks import DiskMonitor, DiskVerdict, journal_bytes, used_share
 from .storage.gc.policy import Pressure
 from .storage.storage import LedgerStorage
 
@@ -28,6 +28,10 @@ MIN_ROLL_BYTES = 1 << 20
 SLACK_DIVISOR = 4
 """A checkpoint starts early once unflushed entries exceed 1/SLACK_DIVISOR of the space left for writes on their disk.
 On a disk that is short of space, the journal also rolls over to a new file at that size."""
+
+FILLING_SHARE = 0.8
+"""Holes are punched early above this share of `diskUsageWarnThreshold`. Below it, garbage may as well wait: the rest of
+its log is often deleted soon after, which needs no scan."""
 
 SHORT_FACTOR = 8
 """A journal disk is short of space if its free space is below this multiple of `minUsableSizeForJournalWrites`."""
@@ -83,15 +87,16 @@ class SpaceReclaimer:
             journal.growth.watch(step, disks.check_soon)
         if any(self._flush_is_due(root) for root in disks.ledgers.roots):
             self._checkpointer.request()
+        headroom = min(map(disks.ledgers.headroom, disks.ledgers.roots))
         assert self._storage.garbage_collector is not None
-        self._storage.garbage_collector.set_pressure(self._pressure(read_only=verdict.full is not None))
+        self._storage.garbage_collector.set_pressure(self._pressure(read_only=verdict.full is not None), headroom)
         self._wanted.set()
 
     def replay_budget(self) -> int:
         """How many bytes journal replay may write without checking for duplicates. After that, it saves disk space by
         skipping entries that are already stored."""
         ledgers = self._disks.ledgers
-        if self._pressure(read_only=False) is not Pressure.NONE:
+        if self._pressure(read_only=False) >= Pressure.TIGHT:
             return 0
         return min(map(ledgers.slack, ledgers.roots)) // SLACK_DIVISOR
 
@@ -101,6 +106,9 @@ class SpaceReclaimer:
             return Pressure.READ_ONLY if read_only else Pressure.URGENT
         if any(watch.almost_full for watch in stores):
             return Pressure.URGENT if self._config.isForceGCAllowWhenNoSpace else Pressure.TIGHT
+        usages = ((watch.limits, usage) for watch in stores for usage in watch.usage.values())
+        if any(used_share(usage) > FILLING_SHARE * limits.almost_full for limits, usage in usages):
+            return Pressure.FILLING
         return Pressure.NONE
 
     def _unflushed(self) -> dict[str, int]:

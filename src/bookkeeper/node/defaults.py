@@ -22,6 +22,7 @@ PRODUCTION = {
     "lostBookieRecoveryDelay": "300",  # long enough for a reboot
     "bookieRestartGracePeriodSec": "300",
     "isForceGCAllowWhenNoSpace": "true",
+    "compactionPunchHoles": "true",
     "localConsistencyCheckOnStartup": "true",  # or a node that restarts every few days would never scrub
     "localScrubInterval": str(7 * DAY),
     "localScrubRateLimit": "5000",
@@ -61,11 +62,13 @@ def sized_settings(resources: Resources, bookies: int) -> dict[str, str]:
         "compactionRateByBytes": max(disk // DAY, 4 * MIB),  # can rewrite a full disk between major compactions
         "localScrubRateByBytes": max(disk // (30 * DAY), MIB),
     }
-    return {key: str(value) for key, value in settings.items()} | {"isThrottleByBytes": "true"}
+    switches = dict.fromkeys(("isThrottleByBytes", "compactionUnlimitedWhenUrgent"), "true")
+    return {key: str(value) for key, value in settings.items()} | switches
 
 
 OVERRIDDEN_BY = {
     "directMemoryBudgetMb": ("dbStorage_writeCacheMaxSizeMb", "dbStorage_readAheadCacheMaxSizeMb"),
     "isThrottleByBytes": ("compactionRate", "compactionRateByEntries"),
+    "compactionUnlimitedWhenUrgent": ("compactionRate", "compactionRateByEntries", "compactionRateByBytes"),
 }
 """A default is dropped if the user sets one of these keys, which it would defeat."""

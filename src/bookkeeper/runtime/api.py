@@ -29,6 +29,7 @@ import errno
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from random import Random as Random
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -174,6 +175,18 @@ class File(ABC):
         """An offset from `offset` on with only zeros in between: the end of a hole, where the system reports holes."""
         return offset
 
+    def next_hole(self, offset: int) -> int:
+        """The start of the first hole from `offset` on, where the system reports holes; else the end of the file."""
+        return max(offset, self.size())
+
+    def hole_unit(self) -> int:
+        """The size of the blocks that `punch` frees. 0 if it frees none, or would also change a hard link's content."""
+        return 0
+
+    def punch(self, offset: int, size: int) -> None:
+        """Free these blocks, which then read as zeros. Until a sync, a crash may undo that for any of them."""
+        raise NotImplementedError
+
     @abstractmethod
     def truncate(self, size: int) -> None: ...
 
@@ -228,6 +241,10 @@ class Files(ABC):
 
     @abstractmethod
     def size(self, path: str) -> int: ...
+
+    def stored_size(self, path: str) -> int:
+        """A file's size without its holes."""
+        return self.size(path)
 
     @abstractmethod
     def makedirs(self, path: str) -> None:
@@ -326,6 +343,10 @@ class KeyValueStore(ABC):
     @abstractmethod
     def iterate(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Pairs with start <= key < end, ascending."""
+
+    def first_in(self, start: bytes, end: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """The first `count` pairs of `iterate`."""
+        return list(islice(self.iterate(start, end), count))
 
     @abstractmethod
     def last_in(self, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:

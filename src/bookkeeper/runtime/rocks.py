@@ -42,6 +42,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -424,6 +425,16 @@ class RocksStore(KeyValueStore):
                 cursor.status()  # a cursor ends also where it could not read on, which is not the end of the data
             finally:
                 del cursor  # held by a traceback, it would keep the database locked after `close`
+
+    def first_in(self, start: bytes, end: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)
+        with _Use(self) as db:
+            pairs: list[Any] = list(islice(db.items(from_key=start, read_opt=options), count))
+        assert not pairs or pairs[-1][0] < end
+        if len(pairs) < count:  # `items` is twice as fast as a cursor, but takes a read error for the end
+            pairs += super().first_in(pairs[-1][0] + b"\0" if pairs else start, end, count - len(pairs))
+        return pairs
 
     def last_in(self, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
         # Backwards from an empty range RocksDB would go through every key before it that was deleted lately, seconds

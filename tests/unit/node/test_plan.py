@@ -87,6 +87,11 @@ def test_a_default_does_not_defeat_a_related_setting(plan):
     assert config.directMemoryBudgetMb is None
 
 
+def test_only_the_default_compaction_rate_is_lifted_under_pressure(plan):
+    assert plan({}).config.compactionUnlimitedWhenUrgent
+    assert not plan({"compactionRateByBytes": "5000"}).config.compactionUnlimitedWhenUrgent
+
+
 def test_an_empty_value_selects_the_default_of_the_node(plan, directory):
     config = plan({"ledgerDirectories": "", "httpServerHost": ""}).config
     assert (config.ledgerDirectories, config.httpServerHost) == ([str(directory.path / "ledgers")], "127.0.0.1")

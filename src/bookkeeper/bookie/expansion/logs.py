@@ -12,7 +12,7 @@ from ...runtime import Files, Runtime, Workers
 from ..file_names import log_name
 from ..node.copying import compare_files, copy_file
 from ..node.disks import used_share
-from ..storage.entry_log.directories import list_logs
+from ..storage.entry_log.directories import list_logs, stored_sizes
 
 PARTIAL = "moved-log.tmp"
 
@@ -29,7 +29,7 @@ async def balance_logs(runtime: Runtime, paths: Sequence[str], progress: Callabl
 
 
 async def _balance(files: Files, worker: Workers, paths: Sequence[str], progress: Callable[[str], None]) -> int:
-    candidates = {path: list_logs(files, path) for path in paths}
+    candidates = {path: stored_sizes(files, path) for path in paths}
     moved = 0
     while any(candidates.values()):
         usage = {path: files.disk_usage(path) for path in paths}

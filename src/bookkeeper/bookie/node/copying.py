@@ -15,10 +15,11 @@ from ...errors import ConfigurationError, CorruptStorageError
 from ...runtime import Files
 from ..file_names import NEXT_VERSION_FILE, SET_ASIDE_PREFIX, VERSION_FILE, current, log_name, parse_log_name
 from ..storage.entry_log import format as fmt
-from ..storage.entry_log.directories import list_logs
+from ..storage.entry_log.directories import list_logs, stored_sizes
 from .old_files import incoming
 
 CHUNK = 4 << 20
+PUNCHED_ATTEMPTS = 4
 
 Progress = Callable[[str], None]
 
@@ -33,7 +34,7 @@ def bytes_to_copy(files: Files, source: str, target: str) -> int:
 
 def fits(files: Files, source: str, target: str) -> bool:
     """Whether `target` has space for `source`, and then still for the salvage of its own largest log."""
-    old_logs = list_logs(files, current(target)) if files.is_dir(current(target)) else {}
+    old_logs = stored_sizes(files, current(target)) if files.is_dir(current(target)) else {}
     needed = bytes_to_copy(files, source, target) + 2 * max(old_logs.values(), default=0)
     return needed <= files.disk_usage(target).usable
 
@@ -50,8 +51,20 @@ def begin_copy(files: Files, source: str, target: str) -> list[str]:
 
 
 def copy_ahead(files: Files, source: str, target: str, name: str) -> None:
-    """Copy one of the logs that `begin_copy` returned. Raises `CorruptStorageError` if it changes meanwhile."""
-    _copy_tree(files, f"{current(source)}/{name}", f"{incoming(target, source)}/{name}", lambda _: None)
+    """Copy one of the logs that `begin_copy` returned. Raises `CorruptStorageError` if the copy differs.
+
+    New holes make it differ through no fault of the disks, so a punched log gets several attempts.
+    """
+    origin = f"{current(source)}/{name}"
+    for left in reversed(range(PUNCHED_ATTEMPTS)):
+        try:
+            _copy_tree(files, origin, f"{incoming(target, source)}/{name}", lambda _: None)
+        except CorruptStorageError:
+            with files.open(origin) as file:
+                if not left or not fmt.parse_header(file.pread(fmt.HEADER_SIZE, 0)).punched:
+                    raise
+        else:
+            return
 
 
 def copy_directory(files: Files, source: str, target: str, show: Progress) -> int:
@@ -84,11 +97,11 @@ def copy_directory(files: Files, source: str, target: str, show: Progress) -> in
 
 
 def size_of(files: Files, path: str) -> int:
-    """The size of a file, or of all files below a directory; 0 if it does not exist."""
+    """The size of a file, or of all files below a directory, without holes in entry logs; 0 if it does not exist."""
     try:
         if files.is_dir(path):
             return sum(size_of(files, f"{path}/{name}") for name in files.listdir(path))
-        return files.size(path)
+        return files.stored_size(path) if path.endswith(".log") else files.size(path)
     except FileNotFoundError:
         return 0
 
@@ -100,7 +113,8 @@ def _drop_outdated(files: Files, origin: str, copy: str) -> None:
 
 
 def _has(files: Files, origin: str, copy: str, name: str) -> bool:
-    """Whether `copy` has the entry log `name` as it is now. A log cannot change without its size or header changing."""
+    """Whether `copy` has the entry log `name` as it is now. Its size or header changes with any live record. Further
+    holes change neither, but the copy is as valid without them."""
     if parse_log_name(name) is None:
         return False
     with suppress(FileNotFoundError), files.open(f"{origin}/{name}") as one, files.open(f"{copy}/{name}") as other:
@@ -132,8 +146,9 @@ def copy_file(files: Files, source: str, target: str) -> None:
     with files.open(source) as original, files.open(target, "w+") as copy:
         size, offset = original.size(), 0
         while (offset := original.next_data(offset)) < size:
-            copy.pwrite(original.pread(CHUNK, offset), offset)
-            offset += CHUNK
+            length = min(CHUNK, original.next_hole(offset) - offset) or CHUNK
+            copy.pwrite(original.pread(length, offset), offset)
+            offset += length
         copy.truncate(size)
         copy.fsync()
         copy.drop_cache(0, size)

@@ -6,8 +6,8 @@ its listeners, which reclaim space and switch the bookie between writable and re
 state, not a change, so missing one is harmless.
 
 A directory is full above `diskUsageThreshold` and almost full above `diskUsageWarnThreshold`. It becomes writable again
-below the threshold. If all directories were full, total usage must first fall below `diskUsageLwmThreshold`, which
-prevents flapping.
+a little below the threshold, which prevents flapping. If `diskUsageLwmThreshold` is set, it replaces that margin: once
+all directories were full, total usage must fall below it.
 
 Journal disks have a limit in bytes instead, because journals may keep a dedicated disk nearly full. Such a disk is full
 below `minUsableSizeForJournalWrites` free bytes, and writable again at twice that. The margin matters because a journal
@@ -44,6 +44,9 @@ FULL_CHECK_SECONDS = 1.0
 LEAST_INODES = 1024
 """A directory counts as full if its disk has fewer free inodes than this. Small disks get a lower limit."""
 
+RESUME_SHARE = 0.2
+"""By default, a directory that has exceeded its threshold must get this far back towards the warning threshold."""
+
 SMALL_DISK_DIVISOR = 16
 """Keeps small disks usable by capping two minimums at 1/`SMALL_DISK_DIVISOR` of the disk's total: `LEAST_INODES`, and
 the default of `minUsableSizeForJournalWrites`."""
@@ -73,17 +76,21 @@ class DiskLimits:
     full."""
     high_priority_divisor: int = 1
     """Caps `high_priority_bytes` at this part of a disk."""
+    margin: float = 0.0
+    """How far below `full` a directory must fall once it has exceeded that."""
 
     @classmethod
     def of(cls, config: ServerConfiguration) -> DiskLimits:
         """The limits for ledger and index directories."""
         unset = config.minUsableSizeForHighPriorityWrites is None and config.minUsableSizeForEntryLogCreation is None
+        margin = RESUME_SHARE * max(0, config.diskUsageThreshold - config.diskUsageWarnThreshold)
         return cls(
             config.diskUsageThreshold,
             config.diskUsageWarnThreshold,
             config.diskUsageThreshold if config.diskUsageLwmThreshold is None else config.diskUsageLwmThreshold,
             high_priority_bytes(config),
             high_priority_divisor=RECOVERY_DIVISOR if unset else 1,
+            margin=margin if config.diskUsageLwmThreshold is None else 0.0,
         )
 
     @classmethod
@@ -159,6 +166,12 @@ class DiskWatch:
         """The error of each directory whose disk usage could not be measured."""
         self.unflushed: Counter[int] = Counter()
         """For each disk's device number, the bytes that ledger storage has yet to flush to that disk."""
+        self._exceeded: dict[str, DiskLimits] = {}  # the limits under which a full directory was above its threshold
+
+    def headroom(self, root: str) -> int:
+        """The bytes that a directory can take, besides the unflushed ones, before it exceeds its threshold."""
+        usage = self.usage[root]
+        return int((self.limits.full - used_share(usage)) * usage.total) - self.unflushed[usage.device]
 
     def slack(self, root: str) -> int:
         usage = self.usage[root]
@@ -196,8 +209,13 @@ class DiskWatch:
         self.failed = {root: error for root, error in measured.items() if isinstance(error, OSError)}
         full = [root for root, usage in self.usage.items() if self.limits.is_full(usage, self.unflushed[usage.device])]
         self.filled.update(dict.fromkeys(full))
+        for root, each in self.usage.items():
+            if (excess := used_share(each) - self.limits.full) > 0:
+                self._exceeded[root] = self.limits
+            elif excess <= -self.limits.margin or self._exceeded.get(root) != self.limits:
+                self._exceeded.pop(root, None)
         if self.writable or self._total_share() < self.limits.low_water:
-            for root in list(self.filled):
+            for root in [root for root in self.filled if root not in self._exceeded]:
                 usage = self.usage.get(root)
                 if usage is not None and self.limits.is_free_again(usage, self.unflushed[usage.device]):
                     del self.filled[root]
@@ -258,6 +276,8 @@ def _how_full(watch: DiskWatch, root: str) -> str:
     space = _describe_space(usage) + (f", {unflushed} MB not flushed yet" if unflushed else "")
     if limits.least_bytes:
         return f" ({space}; minUsableSizeForJournalWrites is {limits.least(usage) >> 20} MB)"
+    if limits.full - limits.margin < used_share(usage) <= limits.full:
+        space += f"; writable below {limits.full - limits.margin:.1%}"
     return f" ({space}; diskUsageThreshold is {limits.full:.1%})"
 
 

@@ -152,7 +152,7 @@ class FormerDisk:
         assert self._substitute is not None
         for name in names:
             with suppress(FileNotFoundError):  # garbage collection has deleted it
-                await self._storage.restore_rate.take(self._files.size(f"{current(self._substitute)}/{name}"))
+                await self._storage.restore_rate.take(self._files.stored_size(f"{current(self._substitute)}/{name}"))
                 await self._thread.submit(copying.copy_ahead, self._files, self._substitute, self._root, name)
 
     async def _end_limbo(self, folder: str) -> None:

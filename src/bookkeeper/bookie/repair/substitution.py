@@ -26,7 +26,7 @@ from ...types import BookieId
 from ..file_names import current
 from ..node.directories import Directories
 from ..storage.engines import DB
-from ..storage.entry_log.directories import list_logs
+from ..storage.entry_log.directories import stored_sizes
 from . import assignment
 
 log = logging.getLogger(__name__)
@@ -147,4 +147,4 @@ def _stored_bytes(record: LedgerMetadata, own: BookieId) -> int:
 
 
 def _log_bytes(files: Files, roots: Collection[str]) -> int:
-    return sum(size for root in roots for size in list_logs(files, current(root)).values())
+    return sum(size for root in roots for size in stored_sizes(files, current(root)).values())

@@ -18,6 +18,7 @@ from ...errors import CorruptStorageError
 from ...runtime import Files
 from ..file_names import compacted, is_compacting, log_name
 from .entry_log import format as fmt
+from .entry_log.holes import freed_bytes
 from .entry_log.reader import LogScan
 from .index.api import StorageIndex
 from .packing import CHUNK, RecordColumns
@@ -28,11 +29,16 @@ BATCH_ENTRIES = 16_384
 BATCH_BYTES = 4 << 20
 """The approximate maximum size of a batch of live entries that compaction moves with one sync."""
 
+LONG_RUN = 32
+"""From this many entries on, one range read of the index is cheaper than a lookup for each."""
+
 
 class LiveEntries(NamedTuple):
     """A batch of records that compaction read from an entry log and found to be still referenced by the index."""
 
     records: RecordColumns
+    data: list[bytes]
+    """Those records as they are stored, at most `CHUNK` in each piece."""
     index_version: tuple[int, int]
     """The index's counts of changes and of lost writes when this batch was read. While both stay the same, the entries'
     locations need no recheck."""
@@ -49,6 +55,8 @@ class Inventory(NamedTuple):
     proven: bool
     """Whether `sizes` is certain to list every ledger with live entries, rather than unverified or possibly damaged."""
     scanned: bool
+    freed: int = 0
+    """The bytes in `sizes` that holes have replaced."""
 
 
 def take_inventory(files: Files, path: str, log_id: int, give_way: Callable[[], None]) -> Inventory:
@@ -67,7 +75,8 @@ def take_inventory(files: Files, path: str, log_id: int, give_way: Callable[[], 
             else:
                 extent = scan.header.extent
                 if extent is not None and (extent.length, extent.map_checksum) == (scan.end, checksum):
-                    return Inventory(sizes, proven=True, scanned=False)
+                    freed = freed_bytes(files, path) if scan.header.punched else 0
+                    return Inventory(sizes, proven=True, scanned=False, freed=freed)
                 if extent is None and sum(sizes.values()) == scan.end - fmt.HEADER_SIZE:
                     return Inventory(sizes, proven=False, scanned=False)
         sizes = {}
@@ -129,7 +138,7 @@ def holds_any(files: Files, path: str, log_id: int, ledgers: frozenset[int], giv
 
     Raises `CorruptStorageError` if the file is not an entry log.
     """
-    sizes, proven, scanned = take_inventory(files, path, log_id, give_way)
+    sizes, proven, scanned, _ = take_inventory(files, path, log_id, give_way)
     if not ledgers.isdisjoint(sizes) or proven or scanned:
         return not (proven and ledgers.isdisjoint(sizes))
     with files.open(path) as file:
@@ -228,18 +237,26 @@ class LogMover:
         """
         if self._scan is None:
             self._scan = LogScan(self._files.open(self._path), self._log_id)
-            self._parts = self._scan.parts(self._start)
-        batch, size = LiveEntries(RecordColumns(), self._index_version()), 0
+            self._parts = self._scan.parts(self._start, self._known)
+        batch, size = LiveEntries(RecordColumns(), [], self._index_version()), 0
         for part in self._parts:
-            alive = self._alive(part)
-            self._scan.load_entries(alive)
-            batch.records.extend(alive)
-            size += sum(alive.sizes)
+            if alive := self._alive(part):
+                batch.records.extend(alive)
+                batch.data.append(self._scan.load(alive))
+                size += len(batch.data[-1])
             self._give_way()
             if alive and (size >= size_limit or len(batch.records) >= entries):
                 break
         return batch
 
     def _alive(self, part: RecordColumns) -> RecordColumns:
-        rows = part.rows_of(self._known)
-        return part.located_at(rows, self._locations.get_many(part.keys(rows)))
+        """Check each record against the index: a long run with one range read, and the others by their keys."""
+        rows: list[int] = []
+        for start, end in part.ledger_runs():
+            if end - start < LONG_RUN or not self._is_indexed(part, start, end):
+                rows += range(start, end)
+        return part.without_stale(rows, self._locations.get_many(part.keys(rows))) if rows else part
+
+    def _is_indexed(self, part: RecordColumns, start: int, end: int) -> bool:
+        found = self._locations.span(part.ledger_ids[start], max(0, part.entry_ids[start]), end - start)
+        return found == (part.entry_ids[start:end], part.locations[start:end])

@@ -1,8 +1,12 @@
 """Performs the disk writes of one storage partition (a set of entry logs with its index): flushing the write cache,
-copying entries for compaction, and deleting entry logs.
+copying entries for compaction, and punching or deleting entry logs.
 
 `Partition` runs the methods of its `Flusher` one at a time on its writer thread. The methods touch no state of the
 event loop, and call `give_way` between chunks of work, so that the loop gets the GIL.
+
+Compaction may copy to a second open log, so that survivors are not mixed with short-lived entries and copied again. A
+rebuild of the index, ours or Java's, takes an entry's copy in the highest log. So a flush only writes to the highest
+log, and compaction only to a log above its source. A current log that does not qualify is closed first.
 
 An `OSError` from a write means that the disk is full, and the call can be repeated. Any other failure leaves the state
 of the disk unknown, and raises `FatalBookieError`.
@@ -23,14 +27,15 @@ from ...config import AutoBool
 from ...errors import FatalBookieError
 from ...runtime import NO_SPACE, Runtime
 from ..file_names import log_name
-from .compaction import finish_compactions
+from .compaction import LiveEntries, finish_compactions
 from .entry_log import format as fmt
+from .entry_log import holes
 from .entry_log.writer import WRITE_BYTES, EntryLogWriter, check_log_names
 from .index.api import IndexDamagedError, StorageIndex
 from .index.fences import BlockChanges, stored_size
 from .index.ledgers import Changes
 from .index.locations import Located
-from .packing import CHUNK, RecordColumns, fit
+from .packing import CHUNK, fit
 from .reserve import Reserve
 from .write_cache import LedgerBuffer
 
@@ -109,6 +114,7 @@ class Flusher:
             for path in layout.log_paths:
                 finish_compactions(files, path, self.locations, runtime.give_way)
             self.writer = EntryLogWriter(files, layout.log_paths[0], options.log_size_limit, layout.log_paths[1:])
+            self.survivors = self.writer.sibling()
             self.reserve.restore()
         except BaseException:
             self.locations.close()
@@ -118,8 +124,10 @@ class Flusher:
         """Close the entry log writer and the index, even if one of them fails. The current log is left unsealed if the
         storage has failed (`healthy` is False) or the disk is full."""
         with ExitStack() as parts:
-            for close in (self.locations.close, self.writer.abandon, *([self.writer.close] if healthy else [])):
-                parts.callback(_unless_no_space, close)
+            parts.callback(_unless_no_space, self.locations.close)
+            for writer in (self.writer, self.survivors):
+                for close in (writer.abandon, *([writer.close] if healthy else [])):
+                    parts.callback(_unless_no_space, close)
 
     # --- flushing ---
 
@@ -160,11 +168,16 @@ class Flusher:
         self.reserve.require(self.locations.growth(count, deleted, changes))
         if buffers:
             self.reserve.leave_for_index(lambda: _log_bytes(buffers))
-        located = self._append(_chunks(_pieces(buffers)), past_cache_from, give_way)
+            self._close_below(self.writer, self.writer.last_id)
+        writer, located = self.writer, Located()
+        with _appending(writer, past_cache_from):
+            for chunk in _chunks(_pieces(buffers)):
+                located.add(chunk.ledger_ids, chunk.entry_ids, writer.append_mixed(chunk.ledger_ids, chunk.entries))
+                give_way()
         assert len(located.locations) == count, "every cached entry is written exactly once"
-        with self._indexing("flush failed"):
+        with _indexing(writer, "flush failed"):
             self.locations.apply(deleted, located, changes, give_way)
-            self._seal_full_logs()
+            self._seal_full_logs(writer)
 
     def write_fences(self, blocks: BlockChanges, first_records: Changes) -> None:
         """Store changed blocks of packed fences, and then the first records of unpacked ledgers."""
@@ -174,29 +187,16 @@ class Flusher:
                 self.locations.write_fences(blocks)
             self.locations.apply((), Located(), first_records, self._give_way)
 
-    def _append(self, chunks: Iterable[Chunk], past_cache_from: int | None, give_way: Callable[[], None]) -> Located:
-        """Append and sync entries to the entry log, and return their locations. If the disk fills, undo the append."""
-        writer, located = self.writer, Located()
-        mark = writer.mark()
-        writer.past_cache_from = past_cache_from
-        with _fatal("the entry log cannot be written", on_no_space=lambda: writer.rewind(mark)):
-            for chunk in chunks:
-                located.add(chunk.ledger_ids, chunk.entry_ids, writer.append_mixed(chunk.ledger_ids, chunk.entries))
-                give_way()
-            writer.sync()
-        return located
-
-    def _indexing(self, what: str) -> AbstractContextManager[None]:
-        """A context manager that handles errors while newly appended records are indexed. On a full disk it closes the
-        current entry log unsealed, because the log is only partly indexed. Other errors become `FatalBookieError`."""
-        return _fatal(what, on_no_space=self.writer.end_log)
-
-    def _seal_full_logs(self) -> None:
+    def _seal_full_logs(self, writer: EntryLogWriter) -> None:
         """Mark the full entry logs as complete on disk, which requires syncing their index entries first."""
-        if self.writer.has_full_logs and self.locations.needs_checkpoint:
+        if writer.has_full_logs and self.locations.needs_checkpoint:
             self.locations.sync()
-        self.writer.settle()
-        assert not self.writer.has_full_logs
+        writer.settle()
+        assert not writer.has_full_logs
+
+    def _close_below(self, writer: EntryLogWriter, log_id: int) -> None:
+        if writer.active_log is not None and writer.active_log < log_id:
+            self.close_log(writer)
 
     def checkpoint(self) -> None:
         """Rebuild any damaged parts of the index, then make the index durable."""
@@ -223,35 +223,44 @@ class Flusher:
 
     # --- garbage collection and compaction ---
 
+    def _is_closed(self, log_id: int) -> bool:
+        return log_id not in (self.writer.active_log, self.survivors.active_log)
+
     def closed_logs(self) -> dict[int, int]:
-        """Map the id of every entry log except the one being written to its size, by ascending id."""
-        active = self.writer.active_log
-        return {log_id: size for log_id, size in self.writer.logs.sizes().items() if log_id != active}
+        """Map the id of every entry log except those being written to its size, by ascending id."""
+        return {log_id: size for log_id, size in self.writer.logs.sizes().items() if self._is_closed(log_id)}
 
-    def close_log(self) -> None:
-        """Close the current entry log so that it can be compacted. If the disk is too full, the log is left without its
-        ledger map."""
-        with suppress(OSError), self._indexing("closing the entry log failed"):
-            self.writer.roll()
-            self._seal_full_logs()
+    def close_log(self, writer: EntryLogWriter) -> None:
+        """Close a writer's current entry log so that it can be compacted. If the disk is too full, the log is left
+        without its ledger map."""
+        with suppress(OSError):
+            self.reserve.borrow(fmt.largest_map(len(writer.active_sizes())))
+        with suppress(OSError), _indexing(writer, "closing the entry log failed"):
+            writer.roll()
+            self._seal_full_logs(writer)
 
-    def rewrite(self, batch: RecordColumns, check: bool, past_cache_from: int | None) -> int:
-        """Copy live entries to the current entry log and repoint the index at them. Returns how many it repointed.
+    def rewrite(self, batch: LiveEntries, check: bool, past_cache_from: int | None, apart: bool) -> int:
+        """Copy live entries of one log to the current log, or `apart` from new entries, and repoint the index at them.
+        Returns how many it repointed.
 
         With `check`, an entry whose location has changed since the batch was read is not repointed.
         """
-        self.reserve.require(self.locations.growth(len(batch), (), {}))
-        self.reserve.borrow(sum(batch.sizes) + len(batch) * fmt.SIZE_WORD)
-        parts = [slice(start, start + CHUNK) for start in range(0, len(batch), CHUNK)]
-        chunks = (Chunk(batch.ledger_ids[part], batch.entry_ids[part], batch.entries[part]) for part in parts)
-        targets = self._append(chunks, past_cache_from, self._give_way).locations
-        moves = list(zip(batch.ledger_ids, batch.entry_ids, batch.locations, targets, strict=True))
-        with self._indexing("moving entries failed"):
+        writer, records = self.survivors if apart else self.writer, batch.records
+        self.reserve.require(self.locations.growth(len(records), (), {}))
+        self.reserve.borrow(sum(map(len, batch.data)))
+        self._close_below(writer, fmt.log_of(records.locations[0]) if records else 0)
+        targets: list[int] = []
+        with _appending(writer, past_cache_from):
+            for data in batch.data:
+                targets += writer.append_records(data)
+                self._give_way()
+        moves = list(zip(records.ledger_ids, records.entry_ids, records.locations, targets, strict=True))
+        with _indexing(writer, "moving entries failed"):
             moved = self.locations.move(moves, self._give_way, check)
             if moved == len(moves):
-                self._seal_full_logs()
+                self._seal_full_logs(writer)
             else:
-                self.writer.end_log()  # it has unindexed copies, so it must not be sealed
+                writer.end_log()  # it has unindexed copies, so it must not be sealed
         return moved
 
     def remove_log(self, log_id: int, generation: int | None) -> None:
@@ -260,7 +269,7 @@ class Flusher:
 
         If `confirm_index` raises, the log is kept. Pass None to skip that call if all the log's ledgers are deleted.
         """
-        assert log_id != self.writer.active_log
+        assert self._is_closed(log_id)
         directory = self.writer.logs.directory_of(log_id)
         path = f"{directory}/{log_name(log_id)}"
         if generation is not None:
@@ -276,7 +285,7 @@ class Flusher:
 
         The header changes first, so that it never points beyond the end of the file.
         """
-        assert log_id != self.writer.active_log
+        assert self._is_closed(log_id)
         assert end >= fmt.HEADER_SIZE
         path = self.writer.logs.path(log_id)
         self.confirm_index(generation, path)
@@ -286,6 +295,27 @@ class Flusher:
             file.fdatasync()
             file.truncate(end)
             file.fsync()
+
+    def punch_log(self, log_id: int, extent: fmt.Extent, planned: Sequence[holes.Hole]) -> None:
+        """Punch holes that `holes.find_holes` has planned. After an `OSError`, any of them may be missing."""
+        path = self.writer.logs.path(log_id)
+        with self._files.open(path, "r+") as file:
+            if not file.hole_unit():
+                raise OSError(errno.EMLINK, "it has a hard link", path)
+            file.drop_cache(0, extent.length)  # or each head would rewrite a whole large page
+            with _fatal(f"cannot write {path}", on_no_space=self.reserve.release_for_logs):
+                holes.mark_header(file, extent)
+                holes.write_fillers(file, planned)
+            for hole in planned:
+                try:
+                    file.punch(hole.blocks.start, len(hole.blocks))
+                except OSError as error:
+                    if error.errno not in NO_SPACE:
+                        raise
+                    self.reserve.release_for_logs()  # splitting an extent can take a block
+                    file.punch(hole.blocks.start, len(hole.blocks))
+            with _fatal(f"cannot sync {path}", on_no_space=lambda: None):
+                file.fsync()  # ext4 reuses the blocks only after that
 
     def confirm_index(self, generation: int, path: str) -> None:
         """Make the index durable before the entry log file `path` is changed or deleted.
@@ -302,6 +332,22 @@ class Flusher:
             raise FatalBookieError(f"cannot sync the index of {path}: {error}") from error
         if self.locations.generation != generation:
             raise OSError(errno.ENOSPC, "the index lost unsynced changes because the disk is full", path)
+
+
+@contextmanager
+def _appending(writer: EntryLogWriter, past_cache_from: int | None) -> Iterator[None]:
+    """Sync what the block appends to the entry log. If the disk fills, undo the append."""
+    mark = writer.mark()
+    writer.past_cache_from = past_cache_from
+    with _fatal("the entry log cannot be written", on_no_space=lambda: writer.rewind(mark)):
+        yield
+        writer.sync()
+
+
+def _indexing(writer: EntryLogWriter, what: str) -> AbstractContextManager[None]:
+    """A context manager that handles errors while newly appended records are indexed. On a full disk it closes the
+    current entry log unsealed, because the log is only partly indexed. Other errors become `FatalBookieError`."""
+    return _fatal(what, on_no_space=writer.end_log)
 
 
 @contextmanager

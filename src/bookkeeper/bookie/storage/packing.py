@@ -31,6 +31,14 @@ INDEX_CHUNK = 1024
 READ_CHUNK = 512
 """How many entries a batch read fetches from a write cache at a time. Limits the waste if the response fills up."""
 
+HEAD_SIZE: Final = 20
+"""The bytes of a record's size, ledger id and entry id."""
+
+SECTOR: Final = 512
+
+FILLER_TAG: Final = 0x484F4C45
+"""The upper half of a filler's entry id. The lower half is the number of records that it covers."""
+
 _PREFIXES: Final = [size.to_bytes(SIZE_PREFIX, "big") for size in range(JOIN_BELOW)]
 
 
@@ -120,6 +128,16 @@ def locate(ledger_ids: list[int], entries: list[bytes], start: int, ledger_sizes
     return locations
 
 
+def end_of_nearby(locations: list[int], start: int, max_gap: int, max_bytes: int) -> int:
+    """Return the end of the locations from position `start` on that one read should cover: at most `READ_CHUNK`, which
+    ascend in steps of up to `max_gap` and within `max_bytes`."""
+    end, last = start + 1, min(len(locations), start + READ_CHUNK)
+    limit = locations[start] + max_bytes
+    while end < last and 0 < locations[end] - locations[end - 1] <= max_gap and locations[end] <= limit:
+        end += 1
+    return end
+
+
 def cut(data: bytes, width: int) -> list[bytes]:
     return [data[index * width : (index + 1) * width] for index in range(len(data) // width)]
 
@@ -186,16 +204,38 @@ def decode_longs(values: list[bytes | None]) -> list[int] | None:
     return decoded
 
 
+def decode_places(items: list[tuple[bytes, bytes]]) -> tuple[list[int], list[int]] | None:
+    """Decode index records into entry ids and locations. Returns None if one has the wrong size."""
+    entry_ids: list[int] = []
+    locations: list[int] = []
+    for key, value in items:
+        if len(key) != 16 or len(value) != 8:
+            return None
+        entry_ids.append(read_i64_be(key, 8))
+        locations.append(read_i64_be(value, 0))
+    return entry_ids, locations
+
+
+def encode_moves(moves: list[tuple[int, int, int, int]]) -> tuple[list[bytes], list[bytes]]:
+    """Encode (ledger id, entry id, old location, new location) as the index's keys and new values."""
+    keys, values = BytesWriter(), BytesWriter()
+    for ledger_id, entry_id, _, location in moves:
+        write_i64_be(keys, ledger_id)
+        write_i64_be(keys, entry_id)
+        write_i64_be(values, location)
+    return cut(keys.getvalue(), 16), cut(values.getvalue(), 8)
+
+
 @final
 class RecordColumns:
-    """A batch of entry log records, with one list per field. `entries` is empty until the entry bytes are loaded."""
+    """A batch of entry log records, with one list per field, and without the entries' bytes."""
 
     def __init__(self) -> None:
         self.ledger_ids: list[int] = []
         self.entry_ids: list[int] = []
         self.locations: list[int] = []
         self.sizes: list[int] = []  # without the size word
-        self.entries: list[bytes] = []
+        self.skipped: i64 = 0  # the records that `parse` has left out
 
     def __len__(self) -> int:
         return len(self.locations)
@@ -206,13 +246,15 @@ class RecordColumns:
         self.locations.append(location)
         self.sizes.append(size)
 
-    def parse(self, data: bytes, start: i64, base: i64, max_bytes: i64) -> int:
-        """Parse the complete entry log records in `data` from offset `start`, and add them to this batch without their
-        entry bytes. Stops after `CHUNK` records or about `max_bytes`.
+    def parse(self, data: bytes, start: i64, base: i64, max_bytes: i64, only: frozenset[int] | None = None) -> int:
+        """Parse the complete entry log records in `data` from offset `start`, and add them to this batch, or `only`
+        those of some ledgers. Stops after `CHUNK` records or about `max_bytes`.
 
-        `base` is the location of `data[0]`. Returns the offset in `data` after the last appended record.
+        `base` is the location of `data[0]`. Returns the offset in `data` after the last parsed record.
         """
         position, end = start, i64(len(data))
+        previous: i64 = -1
+        wanted = True
         for _ in range(CHUNK):
             if position + SIZE_PREFIX + 16 > end or position - start >= max_bytes:
                 break
@@ -220,19 +262,24 @@ class RecordColumns:
             ledger_id = read_i64_be(data, entry)
             if size < 16 or entry + size > end or ledger_id < 0:
                 break
-            self.append(ledger_id, read_i64_be(data, entry + 8), base + entry, size)
+            if ledger_id != previous and only is not None:
+                previous, wanted = ledger_id, ledger_id in only
+            if wanted:
+                self.append(ledger_id, read_i64_be(data, entry + 8), base + entry, size)
+            else:
+                self.skipped += 1
             position = entry + size
         return position
 
-    def rows_of(self, ledger_ids: frozenset[int]) -> list[int]:
-        rows: list[int] = []
-        previous, wanted = -1, False
-        for row, ledger_id in enumerate(self.ledger_ids):
-            if ledger_id != previous:
-                previous, wanted = ledger_id, ledger_id in ledger_ids
-            if wanted:
-                rows.append(row)
-        return rows
+    def ledger_runs(self) -> list[tuple[int, int]]:
+        """The first row and the end of each run of one ledger's records."""
+        runs: list[tuple[int, int]] = []
+        start, ids = 0, self.ledger_ids
+        for row in range(1, len(ids) + 1):
+            if row == len(ids) or ids[row] != ids[start]:
+                runs.append((start, row))
+                start = row
+        return runs
 
     def rows_in(self, spans: Mapping[int, tuple[int, int]]) -> list[int]:
         """The indexes of the records within `spans`, which maps ledger ids to inclusive (lowest, highest) entry ids."""
@@ -243,16 +290,15 @@ class RecordColumns:
                 rows.append(row)
         return rows
 
-    def located_at(self, rows: list[int], locations: list[int]) -> RecordColumns:
-        """Return a new batch of the live records among `rows`, given the location that the index has for each row."""
-        return self.select([row for place, row in enumerate(rows) if self.locations[row] == locations[place]])
+    def without_stale(self, rows: list[int], locations: list[int]) -> RecordColumns:
+        """Leave out those of `rows` whose location is not the index's, which `locations` gives for each of them."""
+        stale = {row for place, row in enumerate(rows) if self.locations[row] != locations[place]}
+        return self.select([row for row in range(len(self)) if row not in stale]) if stale else self
 
     def select(self, rows: list[int]) -> RecordColumns:
         selected = RecordColumns()
         for row in rows:
             selected.append(self.ledger_ids[row], self.entry_ids[row], self.locations[row], self.sizes[row])
-            if self.entries:
-                selected.entries.append(self.entries[row])
         return selected
 
     def extend(self, other: RecordColumns) -> None:
@@ -260,18 +306,98 @@ class RecordColumns:
         self.entry_ids += other.entry_ids
         self.locations += other.locations
         self.sizes += other.sizes
-        self.entries += other.entries
 
     def keys(self, rows: list[int]) -> list[tuple[int, int]]:
         return [(self.ledger_ids[row], self.entry_ids[row]) for row in rows]
 
-    def take_entries(self, data: bytes, base: int) -> None:
-        """Load the entry bytes of this batch's records from `data`, a part of an entry log that starts at location
-        `base` and must contain every record."""
+    def cut_from(self, data: bytes, base: int) -> bytes:
+        """Return this batch's records from `data`, a part of an entry log that starts at location `base` and must
+        contain them all. Adjacent records are copied together."""
+        view, pieces = memoryview(data), []
+        start = end = 0
         for row, location in enumerate(self.locations):
-            self.entries.append(data[location - base : location - base + self.sizes[row]])
+            if location - SIZE_PREFIX - base != end:
+                pieces.append(view[start:end])
+                start = location - SIZE_PREFIX - base
+            end = location - base + self.sizes[row]
+        pieces.append(view[start:end])
+        return b"".join(pieces)
 
     def add_sizes(self, ledger_sizes: dict[int, int]) -> None:
         """Add each record's size, including its size prefix, to its ledger's total in `ledger_sizes`."""
-        for row, ledger_id in enumerate(self.ledger_ids):
-            ledger_sizes[ledger_id] = ledger_sizes.get(ledger_id, 0) + self.sizes[row] + SIZE_PREFIX
+        for start, end in self.ledger_runs():
+            size = ledger_sizes.get(self.ledger_ids[start], 0)
+            for row in range(start, end):
+                size += self.sizes[row] + SIZE_PREFIX
+            ledger_sizes[self.ledger_ids[start]] = size
+
+
+def covered_records(ledger_id: i64, entry_id: i64) -> i64:
+    """Return how many records a record with these ids counts as: 1 for an entry, more for a filler, else 0."""
+    if ledger_id >= 0:
+        return 1
+    return entry_id & 0xFFFFFFFF if ledger_id == -1 and entry_id >> 32 == FILLER_TAG else 0
+
+
+@final
+class DeadRuns:
+    """Finds the runs of an entry log's records that belong to no `live` ledger, of `shortest` to `longest` bytes.
+
+    A run begins with a head that lies within one sector. A single record may exceed `longest`.
+    """
+
+    def __init__(self, live: frozenset[int], shortest: i64, longest: i64) -> None:
+        self.live_sizes: dict[int, int] = {}
+        self.records: i64 = 0
+        self.last_size: i64 = 0
+        self._live = live
+        self._shortest = shortest
+        self._longest = longest
+        self._runs: list[tuple[int, int, int]] = []
+        self._start: i64 = 0
+        self._end: i64 = 0
+        self._covered: i64 = 0
+
+    def parse(self, data: bytes, base: i64) -> int:
+        """Take the records whose heads are in `data`, which was read at offset `base`, up to an impossible one.
+        Returns the offset after them."""
+        at: i64 = 0
+        previous: i64 = -1
+        live_bytes: i64 = 0
+        is_live, last = False, i64(len(data)) - HEAD_SIZE
+        while at <= last:
+            size, ledger_id = i64(read_i32_be(data, at)) + SIZE_PREFIX, read_i64_be(data, at + 4)
+            records = covered_records(ledger_id, read_i64_be(data, at + 12))
+            if size < HEAD_SIZE or not records:
+                break
+            if ledger_id != previous:
+                self._count_live(previous, live_bytes)
+                previous, live_bytes, is_live = ledger_id, 0, ledger_id in self._live
+            if is_live:
+                live_bytes += size
+            else:
+                self._add_dead(base + at, base + at + size, records)
+            self.records += records
+            self.last_size = size
+            at += size
+        self._count_live(previous, live_bytes)
+        return base + at
+
+    def _count_live(self, ledger_id: int, size: int) -> None:
+        if size:
+            self.live_sizes[ledger_id] = self.live_sizes.get(ledger_id, 0) + size
+
+    def _add_dead(self, start: i64, end: i64, records: i64) -> None:
+        if start == self._end and end - self._start <= self._longest:
+            self._end = end
+            self._covered += records
+        elif start % SECTOR + HEAD_SIZE <= SECTOR:
+            self.finish()
+            self._start, self._end, self._covered = start, end, records
+
+    def finish(self) -> list[tuple[int, int, int]]:
+        """End the current run, and return the start, end and number of records of all runs."""
+        if self._end - self._start >= self._shortest:
+            self._runs.append((self._start, self._end, self._covered))
+        self._start = self._end = 0
+        return self._runs

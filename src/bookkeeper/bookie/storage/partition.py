@@ -40,7 +40,8 @@ from ...runtime.tracked import TrackedWorkers
 from ...runtime.waiting.wait_queue import OneByOne
 from .caches import Caches, FlushPace
 from .compaction import Inventory, LiveEntries, LogMover, holds_any, measure_superseded, take_inventory, vouch_for_map
-from .entry_log.format import HEADER_SIZE
+from .entry_log.format import HEADER_SIZE, Extent
+from .entry_log.holes import Hole
 from .entry_log.page_cache import PageCacheChoice
 from .flusher import Buffers, DirectoryOptions, Flusher, Layout, in_order, release
 from .index.api import StorageIndex
@@ -470,7 +471,12 @@ class Partition:
 
     async def close_log(self) -> None:
         """Close the current entry log, so that it can be compacted. Raises `FatalBookieError`."""
-        await self._change(self._flusher.close_log)
+        await self._change(self._flusher.close_log, self._writer)
+
+    async def close_survivors_log(self) -> None:
+        """Close the log that `rewrite` has kept apart, if any. Raises `FatalBookieError`."""
+        if self._flusher.survivors.active_log is not None:
+            await self._change(self._flusher.close_log, self._flusher.survivors)
 
     async def movable_bytes(self) -> int:
         """How many bytes of live entries compaction has the disk space to copy."""
@@ -539,15 +545,15 @@ class Partition:
             start,
         )
 
-    async def rewrite(self, batch: LiveEntries) -> int:
-        """Copy a batch of live entries to the current log for compaction, skipping any whose location has changed. The
-        index is synced later, by `remove_log`.
+    async def rewrite(self, batch: LiveEntries, apart: bool = False) -> int:
+        """Copy a batch of live entries to the current log, or to a log `apart` from new entries, skipping any whose
+        location has changed. The index is synced later, by `remove_log`.
 
         Returns the number copied. Raises `OSError` if the disk is full, or `FatalBookieError`.
         """
         check = batch.index_version != (self._changes_begun, self._locations.generation)
         past_cache_from = self.caches.page_cache.for_moves()
-        return await self._change(self._flusher.rewrite, batch.records, check, past_cache_from, compacting=True)
+        return await self._change(self._flusher.rewrite, batch, check, past_cache_from, apart, compacting=True)
 
     @property
     def index_generation(self) -> int:
@@ -572,6 +578,10 @@ class Partition:
         """Cut off an entry log's unused end, from offset `end` on. `generation` and errors are as for `remove_log`."""
         await self.reads.prepare_truncation()
         await self._shrink(self._flusher.truncate_log, log_id, end, generation)
+
+    async def punch_log(self, log_id: int, extent: Extent, holes: Sequence[Hole]) -> None:
+        """Punch holes whose ledgers are dead at the time of the call. Raises `OSError`, `FatalBookieError`."""
+        await self._on_thread(self._flusher.punch_log, log_id, extent, holes)
 
     async def _shrink(self, job: Callable[..., None], log_id: int, *args: int | None) -> None:
         await self._on_thread(job, log_id, *args)

@@ -111,7 +111,8 @@ class PartitionReader:
         self._logs = LogReader(runtime.files, path, locations, writer)
         self._loading: dict[int, _Loading] = {}  # the latest read ahead of each ledger
         self._scattered = ScatteredReads(readers, caches, self._logs)
-        self._pinned_until = self._copying_until = -math.inf
+        self._pinned_until: dict[int, float] = {}  # by ledger id, earliest first
+        self._copying_until = -math.inf
         self.of_logs = 0
         """The number of entry reads since startup that missed the caches and went to the entry logs."""
         self.log_reads = OpStats()
@@ -132,15 +133,24 @@ class PartitionReader:
         """Wait until no read uses the old locations of moved entries. That includes pinned responses in the buffers of
         sockets, because they share their pages with the log, and a truncation zeroes those."""
         self._copying_until = self._runtime.now() + COPYING_SECONDS
+        await self.wait_for_readers(self._pinned_until)
+
+    async def wait_for_readers(self, ledger_ids: Iterable[int]) -> None:
+        """Wait for all disk reads in flight, and for the pinned responses of these ledgers."""
         await self._readers.drain()
-        if (seconds := self._pinned_until - self._runtime.now()) > 0:
+        until = max((self._pinned_until[each] for each in self._pinned_until.keys() & ledger_ids), default=-math.inf)
+        if (seconds := until - self._runtime.now()) > 0:
             await asyncio.sleep(seconds)
 
-    def _should_pin(self, ledger: Ledger, limits: ReadLimits) -> bool:
+    def _should_pin(self, ledger: Ledger, ledger_id: int, limits: ReadLimits) -> bool:
         """Decide whether a batch read is pinned, judging by the ledger's previous read."""
         large = ledger.scan_bytes > 0 and ledger.entry_bytes >= PINNED_RECORD and limits.max_bytes > SEQUENTIAL_READ
         if large and (now := self._runtime.now()) >= self._copying_until:
-            self._pinned_until = now + PINNED_SECONDS
+            pins = self._pinned_until
+            pins.pop(ledger_id, None)
+            pins[ledger_id] = now + PINNED_SECONDS
+            while pins[oldest := next(iter(pins))] < now:
+                del pins[oldest]
             return True
         return self._runtime.buggify("batch read is pinned")
 
@@ -283,7 +293,7 @@ class PartitionReader:
                     break
                 reads += 1
                 limits = _stripe_limits(stripe, at, wanted, space)
-                pin = stripe.period == 1 and self._should_pin(ledger, limits)
+                pin = stripe.period == 1 and self._should_pin(ledger, ledger_id, limits)
                 loaded = await self._load(ledger_id, at, limits, batch=True, pin=pin)
                 if loaded is not None:  # a write cache may now hold newer versions
                     piece, count = loaded.take(stripe, self._caches.uncached(ledger_id, at, wanted, stripe), space)

@@ -101,6 +101,12 @@ class Reserve:
         if self._free() < self._size:
             self.release()
 
+    def release_for_logs(self) -> None:
+        """Delete the placeholder files on the entry logs' full disks."""
+        for each in self._of_logs:
+            if each._free() < LEAST_FREE:
+                each.release()
+
     def release(self) -> None:
         """Delete the placeholder file."""
         if self._held:

@@ -17,7 +17,7 @@ from ..api import (
     Files,
     Pinned,
 )
-from . import pipes, portable
+from . import holes, pipes, portable
 from .direct_io import REFUSALS, DirectWriter, cut, whole_pages
 
 FILE_MODE, DIRECTORY_MODE = 0o640, 0o770
@@ -150,6 +150,22 @@ class RealFile(File):
         except OSError as error:
             return max(offset, self.size()) if error.errno == errno.ENXIO else offset
 
+    def next_hole(self, offset: int) -> int:
+        try:
+            return os.lseek(self._fd, offset, os.SEEK_HOLE)
+        except OSError:
+            return super().next_hole(offset)
+
+    def hole_unit(self) -> int:
+        return holes.unit(self._fd)
+
+    def punch(self, offset: int, size: int) -> None:
+        try:
+            holes.punch(self._fd, offset, size)
+        except OSError as error:
+            self._name(error)
+            raise
+
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
 
@@ -198,6 +214,18 @@ class RealFiles(Files):
 
     def size(self, path: str) -> int:
         return os.stat(path).st_size
+
+    def stored_size(self, path: str) -> int:
+        stat = os.stat(path)
+        if stat.st_blocks * 512 >= stat.st_size:
+            return stat.st_size
+        with self.open(path) as file:
+            if file.hole_unit():
+                return stat.st_blocks * 512
+            size = offset = 0  # this file system may compress, which that of a copy may not
+            while (start := file.next_data(offset)) < stat.st_size and (offset := file.next_hole(start)) > start:
+                size += offset - start
+        return size
 
     def makedirs(self, path: str) -> None:
         os.makedirs(path, DIRECTORY_MODE, exist_ok=True)

@@ -23,6 +23,7 @@ from ...protocol.entry import LAC_HEADER
 from ...protocol.frames import FrameSplitter
 from ...protocol.messages import AddRequest, Flags, ReadRequest, Status, WriteLacRequest
 from ...types import DigestType
+from ..checkers.entry_logs import check_sealed_log
 from ..world.cluster import PORT
 from .ledgers.configuration import NEVER, draw_index_settings
 from .simulation import Simulation
@@ -92,6 +93,7 @@ class CrashWorkload:
         self._world = world = sim.world
         engine = sim.options.engine or world.rng_for("engine").choice(list(ENGINES))
         self._rng = rng = world.rng_for("crashes")
+        self._punches = world.rng_for("holes").random() < 0.5
         settings = {
             "ledgerStorageClass": engine,
             "ledgerDirectories": rng.choice(("/a", "/a", "/a,/b")),
@@ -100,8 +102,13 @@ class CrashWorkload:
             "journalMaxBackups": 0,
             "dbStorage_reservedSpaceMb": 0,
             "majorCompactionThreshold": 0.99,
+            "compactionPunchHoles": self._punches,
             **draw_index_settings(rng),
         }
+        self._sizes = (8, 100, 700)
+        if self._punches:  # holes need runs of several sectors, and their logs must outlast a crash
+            self._sizes = (100, 1500, 5000)
+            settings |= {"logSizeLimit": rng.choice((16 << 10, 32 << 10)), "majorCompactionThreshold": 0.9}
         sim.report.description = str(settings)
         sim.create_cluster(1, settings, checked=False)
         self._cluster = sim.cluster
@@ -134,22 +141,26 @@ class CrashWorkload:
         await self._replace_ledgers()
         for number, (phase, step) in enumerate(steps):
             if number == armed:
-                self._arm()
+                self._arm(in_punch=self._punches and phase == "compaction" and self._rng.random() < 0.7)
             await step()
             if not self._cluster.is_up(BOOKIE):
                 self.counts[f"crashes in {phase}"] += 1
                 return
         self._rng.choice((self._machine.kill, self._machine.power_off))()
 
-    def _arm(self) -> None:
+    def _arm(self, *, in_punch: bool = False) -> None:
         disk = self._machine.disk
         disk.crash = self._rng.choice((self._machine.kill, self._machine.power_off, self._machine.power_off))
-        calls = self._rng.randint(1, self._rng.choice((15, 50, 150)))
+        calls = self._rng.randint(1, 10 if in_punch else self._rng.choice((15, 50, 150)))
         if self._sim.allow_fault("crash bookie in a disk call", BOOKIE):
             disk.faults.crash_after_calls = calls
+            disk.faults.count_from = ".log r+" if in_punch else ""
 
     async def _restart(self) -> None:
         while True:
+            for path, inode in self._machine.disk.names.items():
+                if path.endswith(".log"):
+                    self.counts["fillers verified"] += check_sealed_log(path, bytes(inode.seen))
             self._cluster.expire_session(BOOKIE)
             self._machine.disk.faults.crash_after_calls = None
             if self._rng.random() < 0.4:
@@ -196,7 +207,7 @@ class CrashWorkload:
             entry_ids.append(rng.choice(list(ledger.sent)))
         requests: list[Request] = []
         for entry_id in entry_ids:
-            entry = DIGEST.package(ledger_id, entry_id, -1, 0, rng.randbytes(rng.choice((8, 100, 700))))
+            entry = DIGEST.package(ledger_id, entry_id, -1, 0, rng.randbytes(rng.choice(self._sizes)))
             ledger.sent.setdefault(entry_id, []).append(entry)
             requests.append(AddRequest(ledger_id, entry_id, entry, KEY, Flags.RECOVERY_ADD if ledger.fenced else 0))
         if rng.random() < 0.1:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ..checkers.durability import check_bookie
+from ..checkers.entry_logs import check_sealed_log
 from ..checkers.history import Violation
 from ..faults.nemesis import Nemesis
 from ..faults.plan import TRIGGERS, draw_plan
@@ -111,6 +112,9 @@ class PlannedFaults:
         assert machine.incarnation is not None
         if any(bookie.storage.packed_fences()):
             self._world.feature(PACKING)
+        for path, inode in machine.disk.names.items():
+            if path.endswith(".log") and inode.holes and name not in self.nemesis.damaged:
+                check_sealed_log(path, bytes(inode.seen))
         check = check_bookie(name, bookie, sim.tap.promises[name], sim.history, lambda: name in self.nemesis.damaged)
         task = self._world.spawn_on(machine.incarnation, check, "check")
         await asyncio.wait([task, machine.death()], return_when=asyncio.FIRST_COMPLETED)  # type: ignore[type-var]

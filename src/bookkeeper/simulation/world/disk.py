@@ -27,6 +27,8 @@ SECTOR = 512
 CAPACITY = 1 << 34
 DEFAULT_OPTIONS = DiskOptions()
 _ZEROS = memoryview(bytes(4 << 20))
+_COPIES = (".part", ".tmp")
+"""A write past the end leaves a hole only in these files. Others pay for the gap, so that filling it always fits."""
 
 
 class MachineCrashed(BaseException):
@@ -43,12 +45,24 @@ class Inode:
     """Sectors written since the last sync, in order of their first write."""
     bad: set[int] = field(default_factory=set)
     """Sectors that cannot be read until they are written again."""
+    holes: set[int] = field(default_factory=set)
+    """Sectors that take no space."""
+
+    @property
+    def stored(self) -> int:
+        return len(self.seen) - SECTOR * len(self.holes)
+
+    def check_holes(self) -> None:
+        """Forget the holes that were cut off or filled."""
+        self.holes = {each for each in self.holes if self.seen.startswith(_ZEROS[:SECTOR], each * SECTOR)}
 
     def write(self, data: Buffer, offset: int) -> None:
         end = offset + len(data)
         _grow(self.seen, offset)
         self.seen[offset:end] = data
         self.touched.update(dict.fromkeys(range(offset // SECTOR, -(-end // SECTOR))))
+        if self.holes:
+            self.holes.difference_update(range(offset // SECTOR, -(-end // SECTOR)))
         if self.bad:
             self.bad.difference_update(range(-(-offset // SECTOR), end // SECTOR))
 
@@ -103,6 +117,8 @@ class DiskFaults:
     """A path prefix below which the disk acts as if it were full, or None."""
     fail_reads_of: str | None = None
     crash_after_calls: int | None = None
+    count_from: str = ""
+    """If set, `crash_after_calls` counts only from the first call whose description ends with this."""
     slowness: float = 0.0
     """Seconds that a slow disk adds to each worker thread call."""
     hangs: bool = False
@@ -165,7 +181,8 @@ class SimulatedDisk:
             raise MachineCrashed
         self.calls += 1
         self._note(what)
-        if self.faults.crash_after_calls is not None:
+        if self.faults.crash_after_calls is not None and what.endswith(self.faults.count_from):
+            self.faults.count_from = ""
             self.faults.crash_after_calls -= 1
             if self.faults.crash_after_calls <= 0:
                 self.faults.crash_after_calls = None
@@ -189,7 +206,7 @@ class SimulatedDisk:
     def free_bytes(self, root: str) -> int:
         """The free space of the volume at `root`."""
         volume, prefix = self.volumes[root], root + "/"
-        used = sum([len(inode.seen) for name, inode in self.names.items() if name.startswith(prefix)])
+        used = sum([inode.stored for name, inode in self.names.items() if name.startswith(prefix)])
         return max(0, volume.size - volume.foreign - used)
 
     def check_space(self, growth: int, path: str) -> None:
@@ -259,7 +276,8 @@ class SimulatedDisk:
             copy = fresh.get(id(inode))
             if copy is None:
                 image = inode.after_power_loss(self._rng, self.options)
-                copy = fresh[id(inode)] = Inode(seen=image, durable=bytearray(image), bad=inode.bad)
+                copy = fresh[id(inode)] = Inode(seen=image, durable=bytearray(image), bad=inode.bad, holes=inode.holes)
+                copy.check_holes()
             self.names[name] = copy
         self._durable_names = dict(self.names)
         for state in self.stores.values():
@@ -281,6 +299,7 @@ class SimulatedDisk:
         for content in (inode.seen, inode.durable):
             if offset < len(content):
                 content[offset] ^= bit
+        inode.check_holes()
 
     def lose_file(self, path: str, size: int | None = None) -> None:
         """Silently and durably delete a file, or cut it to `size` bytes."""
@@ -291,6 +310,7 @@ class SimulatedDisk:
         else:
             inode = self.names[path]
             del inode.seen[size:], inode.durable[size:]
+            inode.check_holes()
 
     def flip_log(self, path: str, batch: int = 0) -> bool:
         """Silently corrupt batch number `batch`, if it exists, in the write-ahead log of the key-value store at `path`.
@@ -324,7 +344,8 @@ class SimulatedDisk:
         for name, inode in list(self.names.items()):
             if name.startswith(source + "/"):
                 path = target + name.removeprefix(source)
-                self.names[path] = self._durable_names[path] = Inode(bytearray(inode.seen), bytearray(inode.seen))
+                copy = Inode(bytearray(inode.seen), bytearray(inode.seen), holes=set(inode.holes))
+                self.names[path] = self._durable_names[path] = copy
         for table in self._tables()[2:]:
             below = [name for name in table if name.startswith(source + "/")]
             table.update({target + name.removeprefix(source): deepcopy(table[name]) for name in below})
@@ -466,8 +487,10 @@ class SimulatedFile(File):
 
     def pwrite(self, data: Buffer, offset: int) -> None:
         self._disk.call(f"pwrite {self.path}", self._epoch, self.path)
-        self._disk.check_space(offset + len(data) - len(self._inode.seen), self.path)
+        skipped = range(-(-self.size() // SECTOR), offset // SECTOR) if self.path.endswith(_COPIES) else range(0)
+        self._disk.check_space(offset + len(data) - self.size() - SECTOR * len(skipped), self.path)
         self._inode.write(data, offset)
+        self._inode.holes.update(skipped)
         self._disk.written += len(data)
 
     def pwritev(self, pieces: Sequence[Buffer], offset: int) -> int:
@@ -486,12 +509,35 @@ class SimulatedFile(File):
     def size(self) -> int:
         return len(self._inode.seen)
 
+    def next_data(self, offset: int) -> int:
+        while offset // SECTOR in self._inode.holes:
+            offset += SECTOR - offset % SECTOR
+        return offset
+
+    def next_hole(self, offset: int) -> int:
+        starts = (each * SECTOR for each in self._inode.holes if each >= offset // SECTOR)
+        return max(offset, min(starts, default=self.size()))
+
+    def hole_unit(self) -> int:
+        return SECTOR if sum(inode is self._inode for inode in self._disk.names.values()) == 1 else 0
+
+    def punch(self, offset: int, size: int) -> None:
+        self._disk.call(f"punch {self.path}", self._epoch, self.path)
+        assert offset % SECTOR == size % SECTOR == 0
+        assert offset + size <= self.size()
+        before = self._inode.stored
+        self._inode.write(bytes(size), offset)
+        self._inode.holes.update(range(offset // SECTOR, (offset + size) // SECTOR))
+        self._disk.free(before - self._inode.stored)
+
     def truncate(self, size: int) -> None:
         self._disk.call(f"truncate {self.path}", self._epoch, self.path)
         seen = self._inode.seen
         if size < len(seen):
-            self._disk.free(len(seen) - size)
+            before = self._inode.stored
             del seen[size:]
+            self._inode.check_holes()
+            self._disk.free(before - self._inode.stored)
         else:
             seen.extend(bytes(size - len(seen)))
 
@@ -530,6 +576,7 @@ class SimulatedFiles(Files):
             inode = disk.names[path] = Inode()
         elif mode == "w+":
             del inode.seen[:]
+            inode.check_holes()
         return SimulatedFile(disk, path, inode)
 
     def listdir(self, path: str) -> list[str]:
@@ -559,6 +606,10 @@ class SimulatedFiles(Files):
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return len(inode.seen)
+
+    def stored_size(self, path: str) -> int:
+        size = self.size(path)
+        return self._disk.names[path].stored if path in self._disk.names else size
 
     def makedirs(self, path: str) -> None:
         self._disk.call(f"makedirs {path}", self._epoch, path)
@@ -593,7 +644,7 @@ class SimulatedFiles(Files):
             del self._disk.stores[_parent(path)]
             self._disk.directories[_parent(path)] = None
             return
-        self._disk.free(len(self._disk.names.pop(path).seen))
+        self._disk.free(self._disk.names.pop(path).stored)
 
     def remove_tree(self, path: str) -> None:
         self._disk.call(f"remove_tree {path}", self._epoch, path)
@@ -612,7 +663,7 @@ class SimulatedFiles(Files):
         if (root := disk.volume_of(path)) is not None and disk.is_mounted(path):
             free = min(disk.free_bytes(root), disk.given_back if disk.is_full(path) else CAPACITY)
             return DiskUsage(total=disk.volumes[root].size, usable=free, device=2 + list(disk.volumes).index(root))
-        used = sum(len(inode.seen) for inode in self._disk.names.values())
+        used = sum(inode.stored for inode in self._disk.names.values())
         usable = self._disk.given_back if self._disk.is_full(path) else CAPACITY - used
         usable = min(usable, int(CAPACITY * disk.free_share))
         return DiskUsage(total=CAPACITY, usable=usable, device=1 if self._disk.is_mounted(path) else 0)

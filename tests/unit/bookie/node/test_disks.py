@@ -184,3 +184,11 @@ def test_by_default_a_full_disk_of_any_size_has_room_for_groups_and_recovery(tot
         each.update({"d": DiskUsage(total, int(free * total), 1)})
     verdict = judge(watches, False)
     assert (bool(verdict.full), verdict.high_priority_allowed, verdict.exceeds_reserve) == (True, accepted, accepted)
+
+
+def test_a_disk_near_its_threshold_does_not_flap() -> None:
+    disks = watch()
+    disks.limits = DiskLimits.of(ServerConfiguration(diskUsageThreshold=0.905, diskUsageWarnThreshold=0.805))
+    assert [bool(step(disks, used, 10).full) for used in (90, 91, 90, 89, 88, 90, 91)] == [0, 1, 1, 1, 0, 0, 1]
+    disks.limits = DiskLimits.of(ServerConfiguration(diskUsageThreshold=0.915, diskUsageWarnThreshold=0.805))
+    assert step(disks, 91, 10).full is None, "a raised threshold takes effect at once"

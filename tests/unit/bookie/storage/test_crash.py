@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.errors import FatalBookieError, NoEntryError, NoLedgerError
 from tests.support.scale import scaled
-from tests.support.storage import KEY, StorageMachine, batch_of, entry
+from tests.support.storage import KEY, StorageMachine, batch_of, entry, record
 
 SMALL_LOGS = 4096
 """Some entries a log, so that logs roll in the middle of flushes."""
@@ -248,7 +248,8 @@ def test_a_crash_during_compaction_loses_no_locations() -> None:
             mover = directory.mover(log_id)
             while batch := mover.next_batch():
                 for row in range(len(batch.records)):
-                    await directory.rewrite(batch._replace(records=batch.records.select([row])))
+                    data = [record(expected[batch.records.entry_ids[row]])]
+                    await directory.rewrite(batch._replace(records=batch.records.select([row]), data=data))
         return True
 
     crash_at = 0

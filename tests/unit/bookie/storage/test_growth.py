@@ -220,7 +220,7 @@ async def test_a_log_that_a_crash_left_open_is_freed_without_a_walk(tmp_path, ta
         walked = count_walks(storage)
         await delete_and_collect(storage, tmp_path, deleted)
         assert not path.exists()
-        assert not walked
+        assert 5 not in walked  # a copy reads the ranges of its own entries
         assert 1 in deleted or len(await storage.read_entry(1, 99)) > 2000
 
 
@@ -250,6 +250,8 @@ async def test_compaction_reads_a_log_once_and_looks_each_live_entry_up_once(tmp
         index = storage.directories[0].locations
         get_many = index.get_many
         index.get_many = lambda keys: looked_up.extend(keys) or get_many(keys)
+        span = index.span
+        index.span = lambda i, first, n: looked_up.extend((i, first + k) for k in range(n)) or span(i, first, n)
         assert await delete_and_collect(storage, tmp_path, range(5)) < 1.1 * size
         assert not path.exists()
         assert sorted(looked_up) == [(ledger_id, entry_id) for ledger_id in range(5, 10) for entry_id in range(100)]

@@ -52,6 +52,11 @@ def emptiest(files: Files, paths: Sequence[str], rotation: int) -> str:
     return equal[rotation % len(equal)]
 
 
+def stored_sizes(files: Files, directory: str) -> dict[int, int]:
+    """The disk space of each entry log in the directory, by ascending id."""
+    return {log_id: files.stored_size(f"{directory}/{log_name(log_id)}") for log_id in list_logs(files, directory)}
+
+
 def list_logs(files: Files, directory: str) -> dict[int, int]:
     """Size of each entry log in the directory, by ascending id."""
     found = {}

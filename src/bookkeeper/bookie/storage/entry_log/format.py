@@ -11,7 +11,8 @@ Header, 1024 bytes (logs of Java's direct-I/O writer: 4096, see below)
     16      4     number of ledgers in the map; 0 until the log is sealed
     20      12    zeros
     32      32    the *extent*, which Java ignores and does not write; else zeros
-    64            zeros
+    64      32    in a punched log, the extent again; the first then has no record count
+    96            zeros
 
 Extent, from byte 32 on
 
@@ -25,6 +26,13 @@ Record, from byte 1024 on; no alignment, no checksum
 
     0       4     size of the entry
     4       size  the entry as it was received; it begins with ledger id (8) and entry id (8)
+
+Filler, in a punched log: a record that covers a run of deleted ones (see `holes`)
+
+    0       4     bytes that follow
+    4       8     ledger id -1
+    12      4     "HOLE"
+    16      4     number of records covered
 
 A **location** is `log id << 32 | offset of the entry's first byte`, which is just after the size word. So it is never
 0, and 0 means "absent" in every index.
@@ -52,6 +60,7 @@ from typing import NamedTuple
 from google_crc32c import value as crc32c
 
 from ....errors import CorruptStorageError
+from ..packing import FILLER_TAG
 
 HEADER_SIZE = 1024
 VERSION = 1
@@ -102,6 +111,7 @@ class LogHeader(NamedTuple):
     ledger_count: int
     extent: Extent | None = None
     """How much of the log is known to be safely on disk; None if that header field is absent or damaged."""
+    punched: bool = False
 
 
 def checksum(data: bytes) -> int:
@@ -129,14 +139,28 @@ def parse_header(data: bytes) -> LogHeader:
         raise CorruptStorageError(f"entry log header begins with {magic!r}")
     if version not in (0, VERSION):
         raise CorruptStorageError(f"entry log has unknown version {version}")
-    return LogHeader(version, map_offset if version else 0, ledger_count if version else 0, _parse_extent(data))
+    extent, counted = _parse_extent(data, EXTENT_OFFSET), _parse_extent(data, EXTENT_END)
+    punched = counted is not None and extent == counted._replace(records=UNKNOWN)  # no longer after a truncation
+    if not version:
+        map_offset = ledger_count = 0
+    return LogHeader(version, map_offset, ledger_count, counted if punched else extent, punched)
 
 
-def _parse_extent(header: bytes) -> Extent | None:
-    if not header.startswith(_EXTENT_MAGIC, EXTENT_OFFSET) or len(header) < EXTENT_END:
+def _parse_extent(header: bytes, offset: int) -> Extent | None:
+    if not header.startswith(_EXTENT_MAGIC, offset) or len(header) < offset + _EXTENT.size:
         return None
-    extent = Extent(*_EXTENT.unpack_from(header, EXTENT_OFFSET)[1:])
-    return extent if header.startswith(extent.encode(), EXTENT_OFFSET) else None
+    extent = Extent(*_EXTENT.unpack_from(header, offset)[1:])
+    return extent if header.startswith(extent.encode(), offset) else None
+
+
+def punched_extents(extent: Extent) -> bytes:
+    """Encode the header fields of a punched log, from `EXTENT_OFFSET` on."""
+    return extent._replace(records=UNKNOWN).encode() + extent.encode()
+
+
+def filler_head(size: int, records: int) -> bytes:
+    """Encode the head of a filler for `records` records, which take `size` bytes with their size words."""
+    return RECORD.pack(size - SIZE_WORD, LEDGER_MAP_LEDGER, FILLER_TAG << 32 | records)
 
 
 def location_of(log_id: int, offset: int) -> int:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from ....errors import CorruptStorageError
 from ....protocol.stripe import Stripe
 from ....runtime import File, Piece, Pinned
-from ..packing import RecordColumns, fit, records_at, stripe_rows
+from ..packing import RecordColumns, covered_records, fit, records_at, stripe_rows
 from . import format as fmt
 
 FIRST_READ = 16 << 10
@@ -353,9 +353,9 @@ class LogScan:
         for part in self.parts(offset):
             yield from map(LogRecord, part.locations, part.ledger_ids, part.entry_ids, part.sizes)
 
-    def parts(self, offset: int = fmt.HEADER_SIZE) -> Iterator[RecordColumns]:
-        """Yield the entry log's records from `offset` on, in batches. A batch has ids, locations and sizes; to get the
-        entries' bytes, call `load_entries` before taking the next batch."""
+    def parts(self, offset: int = fmt.HEADER_SIZE, only: frozenset[int] | None = None) -> Iterator[RecordColumns]:
+        """Yield the records from `offset` on in batches, which may be empty if `only` some ledgers are wanted. A batch
+        has ids, locations and sizes; to get the records' bytes, call `load` before taking the next batch."""
         length = self.header.extent.length if self.header.extent else 0
         self._reached, self._skipped, self._in_extent = offset, offset != fmt.HEADER_SIZE, 0
         while offset < self.end:
@@ -363,20 +363,20 @@ class LogScan:
             if len(self._peek(offset, _HEAD)) == _HEAD:
                 at = self._buffer_at
                 limit = min(PART_BYTES, length - offset) if inside else PART_BYTES
-                offset = at + part.parse(self._buffer, offset - at, fmt.location_of(self.log_id, at), limit)
-            if not part:
-                after = self._parse_slow_path(offset, part)
+                offset = at + part.parse(self._buffer, offset - at, fmt.location_of(self.log_id, at), limit, only)
+            if not (part or part.skipped):
+                after = self._parse_slow_path(offset, part, only)
                 if after is None:
                     return
                 offset = after
-            if inside and part:
-                self._in_extent, self._reached = self._in_extent + len(part), offset
-            if part:
+            if count := len(part) + part.skipped:
+                if inside:
+                    self._in_extent, self._reached = self._in_extent + count, offset
                 yield part
 
-    def _parse_slow_path(self, offset: int, part: RecordColumns) -> int | None:
-        """Parse one item that `RecordColumns.parse` could not. Padding and ledgers maps are skipped, and a record that
-        extends beyond the read buffer is added to `part`.
+    def _parse_slow_path(self, offset: int, part: RecordColumns, only: frozenset[int] | None) -> int | None:
+        """Parse one item that `RecordColumns.parse` could not. Padding, fillers and ledgers maps are skipped, and a
+        record that extends beyond the read buffer is added to `part`.
 
         Returns the offset at which to resume, or None to end the scan.
         """
@@ -391,17 +391,20 @@ class LogScan:
         if after > self.end or (ledger_id != fmt.LEDGER_MAP_LEDGER and (size < fmt.MIN_ENTRY_SIZE or ledger_id < 0)):
             self.torn = True
             return None
-        if ledger_id >= 0:
+        if ledger_id >= 0 and only is not None and ledger_id not in only:
+            part.skipped += 1
+        elif ledger_id >= 0:
             part.append(ledger_id, entry_id, fmt.location_of(self.log_id, offset + fmt.SIZE_WORD), size)
+        elif covered := covered_records(ledger_id, entry_id):
+            self._in_extent, self._reached = self._in_extent + covered, after
         return after
 
-    def load_entries(self, part: RecordColumns) -> None:
-        """Fill `part.entries` with the bytes of its entries. `part` must be all or some of the batch that `parts`
-        yielded last, because the bytes come from the read buffer."""
+    def load(self, part: RecordColumns) -> bytes:
+        """Return the records of `part` as they are stored. It must be all or some of the batch that `parts` yielded
+        last, because the bytes come from the read buffer."""
         if len(part) == 1:
-            part.entries.append(self._peek(fmt.offset_of(part.locations[0]), part.sizes[0]))
-        else:
-            part.take_entries(self._buffer, fmt.location_of(self.log_id, self._buffer_at))
+            return self._peek(fmt.offset_of(part.locations[0]) - fmt.SIZE_WORD, part.sizes[0] + fmt.SIZE_WORD)
+        return part.cut_from(self._buffer, fmt.location_of(self.log_id, self._buffer_at))
 
     def entry(self, record: LogRecord) -> bytes:
         """The entry of a record that the scan has just returned."""

@@ -24,9 +24,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ....errors import CorruptStorageError, FatalBookieError
+from ....protocol.checked_entries import split_entries
 from ....runtime import NO_SPACE, File, Files
 from ...file_names import LAST_LOG_ID, is_log_stray, log_ids, log_name
-from ..packing import encode_records, fit, locate
+from ..packing import CHUNK, RecordColumns, encode_records, fit, locate
 from . import format as fmt
 from .directories import LogDirectories, emptiest
 from .directories import list_logs as list_logs
@@ -62,20 +63,33 @@ class _Full(NamedTuple):
     sizes: dict[int, int]
 
 
+class _Series:
+    """The state that all writers of one set of entry logs share."""
+
+    def __init__(self, files: Files, directory: str, others: Sequence[str]) -> None:
+        self.logs = LogDirectories(files, (directory, *others))
+        self.last_id = max(last_log_id(files, path) for path in self.logs.paths)
+        present = [log_id for path in self.logs.paths for log_id in list_logs(files, path)]
+        self.removed = RemovedLogs(files, directory, present, self.last_id)
+        self.sealed: dict[int, dict[int, int]] = {}  # record bytes per ledger of logs closed since `take_sealed`
+        self.settled: dict[int, int] = {}  # of each log of this process: all records before this offset are settled
+
+
 class EntryLogWriter:
     """Appends to the entry logs of one storage partition."""
 
-    def __init__(self, files: Files, directory: str, size_limit: int, others: Sequence[str] = ()) -> None:
+    def __init__(
+        self, files: Files, directory: str, size_limit: int, others: Sequence[str] = (), series: _Series | None = None
+    ) -> None:
         """Create a writer for the entry logs in `directory` and in the directories `others`. All share one sequence of
         log ids, and each new log goes to the directory with the most free space."""
-        self.logs = LogDirectories(files, (directory, *others))
+        series = self._series = series or _Series(files, directory, others)
+        self.logs, self.removed = series.logs, series.removed
+        self._sealed, self._settled = series.sealed, series.settled
         self.past_cache_from: int | None = None
         """The average record size in bytes from which writes bypass the page cache; None if they never bypass it."""
         self._files = files
         self._limit = size_limit
-        self._last_id = max(last_log_id(files, path) for path in self.logs.paths)
-        present = [log_id for path in self.logs.paths for log_id in list_logs(files, path)]
-        self.removed = RemovedLogs(files, directory, present, self._last_id)
         self._file: File | None = None
         self._log_id: int | None = None
         self._pieces: list[bytes] = []  # appended, not yet written
@@ -87,8 +101,10 @@ class EntryLogWriter:
         self._count = 0  # records in the current log
         self._extent = fmt.Extent(0)  # in its header
         self._full: list[_Full] = []  # became full since the last `settle`
-        self._sealed: dict[int, dict[int, int]] = {}  # record bytes per ledger of logs closed since `take_sealed`
-        self._settled: dict[int, int] = {}  # of each log of this process: all records before this offset are settled
+
+    def sibling(self) -> EntryLogWriter:
+        """Create a second writer for the same thread, with a current log of its own."""
+        return EntryLogWriter(self._files, self.logs.paths[0], self._limit, series=self._series)
 
     @property
     def active_log(self) -> int | None:
@@ -98,7 +114,7 @@ class EntryLogWriter:
     @property
     def last_id(self) -> int:
         """The greatest log id ever given out in this directory; -1 for none."""
-        return self._last_id
+        return self._series.last_id
 
     @property
     def has_full_logs(self) -> bool:
@@ -111,7 +127,7 @@ class EntryLogWriter:
 
     def skip_ids(self, last_id: int) -> None:
         """Give later logs an id above `last_id`."""
-        self._last_id = max(self._last_id, last_id)
+        self._series.last_id = max(self._series.last_id, last_id)
 
     def settled(self, log_id: int) -> int | None:
         """The offset up to which a log's records are durably indexed, so that read-ahead need not check them against
@@ -145,6 +161,24 @@ class EntryLogWriter:
             elif self._position - self._written >= WRITE_BYTES:
                 self._write()
         return locations
+
+    def append_records(self, data: bytes) -> list[int]:
+        """Append up to `CHUNK` records as they were stored in another log, and return their locations."""
+        if self._file is None:
+            self._begin()
+        records = RecordColumns()
+        end = records.parse(data, 0, fmt.location_of(self._current_id(), self._position), len(data))
+        assert end == len(data), "only whole records"
+        if self._position + len(data) > self._limit:
+            return self.append_mixed(records.ledger_ids, split_entries(data, CHUNK)).tolist()
+        records.add_sizes(self._sizes)
+        self._pieces.append(data)
+        self._records += len(records)
+        self._count += len(records)
+        self._position += len(data)
+        if self._position - self._written >= WRITE_BYTES:
+            self._write()
+        return records.locations
 
     def mark(self) -> EntryLogPosition:
         """Return the current position, for a later `rewind`. Call `sync` first: the write buffer must be empty."""
@@ -233,7 +267,8 @@ class EntryLogWriter:
 
         The sizes are counted while appending, so they stay correct if a file is damaged later.
         """
-        sealed, self._sealed = self._sealed, {}
+        sealed = dict(self._sealed)
+        self._sealed.clear()
         return sealed
 
     def close(self) -> None:
@@ -250,11 +285,11 @@ class EntryLogWriter:
             self._file, self._log_id = None, None
 
     def _begin(self) -> None:
-        log_id = self._last_id + 1
+        log_id = self._series.last_id + 1
         directory = emptiest(self._files, self.logs.paths, log_id)
         if log_id > fmt.MAX_LOG_ID:
             raise FatalBookieError(f"{directory}: all entry log ids are used up")
-        self._last_id = log_id
+        self._series.last_id = log_id
         self._record_id(directory, log_id)
         path = f"{directory}/{log_name(log_id)}"
         file = self._files.open(path, "x+")

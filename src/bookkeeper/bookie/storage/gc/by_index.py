@@ -12,7 +12,7 @@ from ....runtime import Files, Workers
 from ..compaction import BATCH_BYTES, LiveEntries
 from ..entry_log.format import log_of
 from ..entry_log.reader import read_record
-from ..packing import RecordColumns
+from ..packing import RecordColumns, encode_records
 from ..partition import Partition
 
 UNKNOWN_VERSION = (-1, -1)
@@ -29,25 +29,25 @@ async def move_by_index(
             found, after = await directory.reads.entries_in(ledger_id, after, log_id.__eq__)
             left = list(found)
             while left:
-                records, count = await worker.submit(_read, files, directory, log_id, ledger_id, left)
-                if records:
-                    await move(LiveEntries(records, UNKNOWN_VERSION))
+                batch, count = await worker.submit(_read, files, directory, log_id, ledger_id, left)
+                if batch:
+                    await move(batch)
                 del left[:count]
 
 
 def _read(
     files: Files, directory: Partition, log_id: int, ledger_id: int, entry_ids: Sequence[int]
-) -> tuple[RecordColumns, int]:
+) -> tuple[LiveEntries, int]:
     """Read about `BATCH_BYTES` of these entries. Also returns how many of `entry_ids` that covers. Blocks."""
-    records, size = RecordColumns(), 0
+    batch, size = LiveEntries(RecordColumns(), [], UNKNOWN_VERSION), 0
     locations = directory.locations.get_many([(ledger_id, entry_id) for entry_id in entry_ids])
     with files.open(directory.log_path(log_id)) as file:
         for count, (entry_id, location) in enumerate(zip(entry_ids, locations, strict=True)):
             if size >= BATCH_BYTES:
-                return records, count
+                return batch, count
             if location and log_of(location) == log_id:
                 entry = read_record(file, location, ledger_id, entry_id)
-                records.append(ledger_id, entry_id, location, len(entry))
-                records.entries.append(entry)
+                batch.records.append(ledger_id, entry_id, location, len(entry))
+                batch.data.append(b"".join(encode_records([entry])))
                 size += len(entry)
-    return records, len(entry_ids)
+    return batch, len(entry_ids)

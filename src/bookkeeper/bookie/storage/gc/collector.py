@@ -5,8 +5,9 @@ One collector serves all partitions. A pass runs every `gcWaitTime`:
 1. Delete the ledgers that certainly no longer exist in the metadata store (`gc.ledgers`).
 2. Delete the logs without a live ledger. Each closed log's bytes per ledger are cached, up to
    `gcEntryLogMetadataCacheMaxLedgers`.
-3. Compact the logs whose live share is below the minor or major threshold: copy their live entries to the current log,
-   then delete them. This can take days, so steps 1 and 2 are repeated between logs every `gcWaitTime`.
+3. Compact the logs whose live share is below the minor or major threshold: punch out their deleted ledgers
+   (`punching`), or else copy their live entries and delete them. This can take days, so steps 1 and 2 are repeated
+   between logs every `gcWaitTime`.
 
 A rewritten entry leaves a superseded copy, which is garbage although its ledger is live. Finding those takes a scan, so
 a log is scanned only if they could bring it below the threshold, and rescanned only after another rewrite.
@@ -20,8 +21,9 @@ Step 2 first flushes pending deletions to the index. If the disk is too full for
 that provably hold only deleted ledgers, which no client reads again. If a crash revives such a ledger, the next pass
 deletes it again.
 
-When disks fill up (`Pressure`), passes run every few seconds and compact immediately, in steps that need almost no free
-space (`stepwise`). The current log is closed when it is mostly garbage, since no write may come to fill it.
+As disks fill up (`Pressure`), first every pass punches holes. Then passes run every few seconds and compact
+immediately, if necessary in steps that need almost no free space (`stepwise`). The current log is closed when it has
+enough garbage, since no write may come to fill it.
 
 A failure ends the pass or skips one log, and the next pass retries. A log that cannot be read is reported for repair.
 """
@@ -33,7 +35,6 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
 
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError, CorruptStorageError
@@ -49,9 +50,11 @@ from .hours import CompactionHours
 from .ledgers import LedgerCollector
 from .pointers import LogPointers
 from .policy import IndexCompaction, LogCompaction, Pressure
+from .punching import HolePuncher
 from .schedule import Periodic, Schedule
 from .steps import STEP, in_steps
 from .stepwise import empty_log
+from .usage import LogUsage
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +69,9 @@ URGENT_PAUSE_FACTOR = 10
 """When disk space is low, a pass that frees nothing is followed by a pause this many times as long as the pass (at most
 `gcWaitTime`). This limits the load on the metadata store."""
 
+URGENT_TURN_SECONDS = 15.0
+"""When disk space is low, compaction is interrupted after this long to search for deleted ledgers again."""
+
 UPGRADE_RETRY_SECONDS = 60.0
 
 INDEX_ENTRY_COST_BYTES = 64
@@ -73,50 +79,22 @@ INDEX_ENTRY_COST_BYTES = 64
 ratio to decide whether to scan the index or the logs when it checks that logs are unused."""
 
 READ_ONLY_THRESHOLD = 0.98
-"""While the bookie is read-only for lack of space, it compacts logs whose fraction of live bytes is below this."""
+"""While the bookie is read-only for lack of space, it compacts logs whose fraction of live bytes is below this. Holes
+are punched in those as soon as collection is urgent."""
+
+EARLY_PASS_SHARE = 0.8
+"""A bookie that punches holes starts a pass when only this share of its free space is left since the last one. A small
+disk can fill within `gcWaitTime`."""
+
+APART_SHARE = 1 / 16
+"""A compaction gives its survivors their own log if they fill this share of one. Fewer would leave many tiny files."""
+
+HEADROOM_FACTOR = 4
+"""On an almost full disk, a log is copied at once only if this many such copies would leave the bookie writable."""
 
 CLOSE_THRESHOLD, CLOSE_BYTES = 0.5, 1 << 20
 """A writable bookie closes its current entry log early, so that it can be compacted, once the log has at least
-`CLOSE_BYTES` of garbage and its fraction of live bytes is below `CLOSE_THRESHOLD`."""
-
-
-@dataclass(slots=True)
-class _LogUsage:
-    """The live and garbage bytes of a closed entry log."""
-
-    total: int
-    """The total bytes of the log's records when the collector first examined the log."""
-    ledgers: dict[int, int] | None
-    """The bytes in this log of each ledger that existed at the last pass; None if evicted from memory or outdated."""
-    proven: bool
-    """Whether the `ledgers` field is certain to list every ledger with live entries in this entry log."""
-    scanned: bool = False
-    """Whether the entry log's list of ledgers came from a full scan of the log, and so would be expensive to
-    rebuild."""
-    checked_at: int = -1
-    """The value of `Partition.deletions` when `live` was computed. If it has changed, `live` must be recomputed."""
-    live: int = 0
-    """The bytes still in use in this entry log: the records of existing ledgers, except superseded copies."""
-    superseded: dict[int, int] = field(default_factory=dict)
-    """For each ledger, the bytes of its records in this entry log that the index no longer points at."""
-    scanned_after: int = -1
-    """The number of flushes completed when this log was last scanned for superseded records. Only an entry overwritten
-    in a later flush calls for another scan."""
-    orphans_counted: bool = False
-    """Whether this log has been checked for orphans: records that a crash or a failed flush left out of the index.
-    Their bytes are included in `superseded`."""
-
-    def count_live(self, sizes: dict[int, int]) -> None:
-        self.live = sum(sizes.values()) - sum(size for i, size in self.superseded.items() if i in sizes)
-
-    def live_share(self, log_size_limit: int | None) -> float:
-        """The fraction of an entry log's bytes that are live. With `log_size_limit` (`useTargetEntryLogSizeForGc`), a
-        log that has garbage is measured against that limit if the limit exceeds its real size."""
-        if self.total == 0:
-            return 0.0
-        if log_size_limit is not None and self.live < self.total:
-            return self.live / max(self.total, log_size_limit)
-        return self.live / self.total
+`CLOSE_BYTES` of garbage and its fraction of live bytes is below `CLOSE_THRESHOLD`, or low enough for an urgent pass."""
 
 
 async def _only_dropped(directory: Partition, ledger_ids: Iterable[int]) -> bool:
@@ -159,10 +137,11 @@ class GarbageCollector:
         self._scope = TaskScope(runtime, "garbage-collector")
         self._wanted = asyncio.Event()
         self._forced: tuple[bool, bool] | None = None  # minor, major
-        self._reclaimed = runtime.now()
-        self._uses: list[dict[int, _LogUsage]] = [{} for _ in directories]
+        self._reclaimed, self._reclaim_seconds = runtime.now(), 0.0
+        self._uses: list[dict[int, LogUsage]] = [{} for _ in directories]
         self._kept: list[dict[int, None]] = [{} for _ in directories]  # logs that cannot be read: reported once
-        self._pressure = Pressure.NONE
+        self._pressure, self._headroom = Pressure.NONE, 0
+        self._most_headroom = 0  # since the last pass began
         self._index_garbage: dict[str, None] = {}  # directories with deletions since their last urgent index compaction
         self.passes = OpStats()
         self.deleted_bytes = 0
@@ -179,9 +158,11 @@ class GarbageCollector:
             ledgers.free_logs = self._free_logs
         self._schedule = Schedule(runtime, directories[0].path, periodic)
         self._pointers = [LogPointers(directory, self._worker, runtime.give_way) for directory in directories]
+        self._punchers = [HolePuncher(runtime, directory, self._worker) for directory in directories]
         self._by_bytes = configuration.isThrottleByBytes
         rate, self._default_rate = _compaction_rate(configuration)
         self._rate = RateLimit(runtime, rate)
+        self._initial_rate = rate, self._by_bytes
         self._hours = CompactionHours(configuration)
 
     # --- control ---
@@ -211,7 +192,7 @@ class GarbageCollector:
     @property
     def outside_hours(self) -> bool:
         """Whether compaction must wait for `compactionHours`. Always False after `force` or when disk space is low."""
-        scheduled = self._pressure is Pressure.NONE and self._forced is None
+        scheduled = self._pressure < Pressure.TIGHT and self._forced is None
         return scheduled and not self._hours.include(self._runtime.wall_ms())
 
     def force(self, *, minor: bool = True, major: bool = True) -> None:
@@ -229,7 +210,11 @@ class GarbageCollector:
         uses = [use for each in self._uses for use in each.values()]
         return len(uses), sum(use.total for use in uses), sum(use.live for use in uses)
 
-    def set_pressure(self, pressure: Pressure) -> None:
+    def set_pressure(self, pressure: Pressure, headroom: int = 0) -> None:
+        """`headroom` is the number of bytes that can be written before a ledger disk counts as full."""
+        self._headroom, self._most_headroom = headroom, max(headroom, self._most_headroom)
+        if self._configuration.compactionPunchHoles and 0 < headroom < EARLY_PASS_SHARE * self._most_headroom:
+            self._wanted.set()
         if pressure > self._pressure and pressure >= Pressure.URGENT:
             self._wanted.set()
         self._pressure = pressure
@@ -250,6 +235,7 @@ class GarbageCollector:
             with contextlib.suppress(TimeoutError):  # the usual case: the interval has passed
                 await asyncio.wait_for(self._wanted.wait(), pause)
             self._wanted.clear()
+            self._most_headroom = self._headroom
             began, before = self._runtime.now(), self._progress()
             try:
                 with self.passes.timed(self._runtime.now):
@@ -285,6 +271,8 @@ class GarbageCollector:
         if self.ledgers is not None and forced:
             self.ledgers.hurry(now=True)
         try:
+            for directory in self._directories:
+                await directory.close_survivors_log()  # left by a pass that failed
             await self._reclaim()
             if not self.outside_hours:
                 await self._compact_logs(forced or (False, False))
@@ -297,12 +285,52 @@ class GarbageCollector:
 
     async def _reclaim(self) -> None:
         """Delete the ledgers that this bookie no longer needs, and then the entry logs that hold no live ledger."""
-        self._reclaimed = self._runtime.now()
+        began = self._runtime.now()
         if self.ledgers is not None:
             if self._pressure >= Pressure.TIGHT:
                 self.ledgers.hurry(now=False)
             await self.ledgers.collect()
         await self._free_logs()
+        self._reclaimed = self._runtime.now()
+        self._reclaim_seconds = self._reclaimed - began
+        if self._pressure >= Pressure.FILLING:
+            await self._punch_logs()
+
+    @property
+    def _reclaim_is_due(self) -> bool:
+        interval = self._configuration.gcWaitTime / 1000
+        if self._pressure >= Pressure.URGENT:  # a slow search gets at most half of the time
+            interval = min(interval, max(URGENT_TURN_SECONDS, self._reclaim_seconds))
+        return self._runtime.now() - self._reclaimed > interval
+
+    @property
+    def _allowed_kind(self) -> LogCompaction | None:
+        """The most thorough compaction that no operator has disabled or suspended."""
+        return next((kind for kind in (self.major, self.minor) if kind.enabled and not kind.held), None)
+
+    @property
+    def _hole_threshold(self) -> float:
+        """The live share below which a log is punched without waiting for a compaction; 0 for none."""
+        kind = self._allowed_kind
+        if kind is None or not self._configuration.compactionPunchHoles or self.outside_hours:
+            return 0.0
+        return READ_ONLY_THRESHOLD if kind is self.major and self._pressure >= Pressure.URGENT else kind.threshold
+
+    async def _punch_logs(self) -> None:
+        """Punch the logs with the most garbage first, until it is time to search for deleted ledgers again."""
+        logs = [(use.live - use.total, n, log_id) for n, uses in enumerate(self._uses) for log_id, use in uses.items()]
+        for _, number, log_id in sorted(each for each in logs if each[0]):
+            if await self._punch(number, log_id, self._hole_threshold) and self._reclaim_is_due:
+                return
+
+    async def _punch(self, number: int, log_id: int, threshold: float) -> bool:
+        """Punch holes in a log whose live share has fallen below `threshold`. Returns whether it tried."""
+        use, full = self._uses[number].get(log_id), self._pressure is Pressure.READ_ONLY
+        if use is None or not self._configuration.compactionPunchHoles or not use.wants_holes(threshold, full=full):
+            return False
+        freed = await self._punchers[number].punch(log_id, use, full=full)
+        self.compacted_bytes += freed
+        return True
 
     async def _free_logs(self) -> None:
         for number, directory in enumerate(self._directories):
@@ -323,7 +351,10 @@ class GarbageCollector:
         if self._pressure is Pressure.READ_ONLY:
             wasteful = certainly_live < READ_ONLY_THRESHOLD * total
         else:
-            wasteful = live < CLOSE_THRESHOLD * total and total - live >= CLOSE_BYTES
+            threshold = CLOSE_THRESHOLD
+            if self._pressure is Pressure.URGENT and (kind := self._allowed_kind) is not None:
+                threshold = max(threshold, kind.threshold, self._hole_threshold)
+            wasteful = live < threshold * total and total - live >= CLOSE_BYTES
         if wasteful:
             await directory.close_log()
 
@@ -336,9 +367,23 @@ class GarbageCollector:
                 "%s: cannot flush before garbage collection, deleting unused logs first: %s", directory.path, error
             )
             await self._delete_dead_logs(number, directory)
-            await directory.flush_deletions()
+            await self._flush_deletions(number, directory)
             with contextlib.suppress(OSError):  # compaction may have to come first
                 await directory.flush()
+
+    async def _flush_deletions(self, number: int, directory: Partition) -> None:
+        """Remove deleted ledgers from the index. Until there is space for that, punch them out of one log at a time."""
+        for log_id in await directory.closed_logs() if self._hole_threshold else ():
+            with contextlib.suppress(OSError):
+                await directory.flush_deletions()
+                return
+            use = None if log_id in self._kept[number] else await self._update_usage(number, directory, log_id)
+            if use is None:
+                continue
+            if use.wants_holes(1.0, full=True) or any(i not in directory.index.ledgers for i in use.ledgers or ()):
+                freed = await self._punchers[number].punch(log_id, use, full=True, unflushed=True)
+                self.compacted_bytes += freed
+        await directory.flush_deletions()
 
     async def _delete_dead_logs(self, number: int, directory: Partition) -> None:
         """Delete closed logs that hold only records of deleted ledgers, even if the index still points at them."""
@@ -360,7 +405,7 @@ class GarbageCollector:
 
     async def _take_sealed(self, number: int, directory: Partition) -> None:
         for log_id, sizes in (await directory.sealed_logs()).items():
-            self._uses[number][log_id] = _LogUsage(sum(sizes.values()), sizes, proven=True)
+            self._uses[number][log_id] = LogUsage(sum(sizes.values()), sizes, proven=True)
 
     async def _clean_logs(self, number: int, directory: Partition) -> None:
         """Recount the live bytes of closed entry logs; delete those with no live ledger."""
@@ -389,13 +434,13 @@ class GarbageCollector:
             held += len(use.ledgers or ())
         await self._delete_unproven(number, directory, unproven)
 
-    async def _update_usage(self, number: int, directory: Partition, log_id: int) -> _LogUsage | None:
+    async def _update_usage(self, number: int, directory: Partition, log_id: int) -> LogUsage | None:
         """Subtract deleted ledgers from an entry log's usage, and return that usage; None if the log is unreadable."""
         uses = self._uses[number]
         use = uses.get(log_id)
         if use is None or use.ledgers is None:
             try:
-                sizes, proven, scanned = await self._worker.submit(directory.inventory, log_id)
+                sizes, proven, scanned, freed = await self._worker.submit(directory.inventory, log_id)
             except (CorruptStorageError, OSError) as error:
                 if isinstance(error, CorruptStorageError):  # a read error may be temporary
                     self._kept[number][log_id] = None
@@ -403,8 +448,9 @@ class GarbageCollector:
                 directory.reads.on_suspect_log(log_id)
                 log.error("%s is kept, because it cannot be read: %s", directory.log_path(log_id), error)
                 return None
-            use = uses[log_id] = use or _LogUsage(sum(sizes.values()), sizes, proven)
+            use = uses[log_id] = use or LogUsage(sum(sizes.values()), sizes, proven)
             use.ledgers, use.proven, use.scanned = sizes, proven, scanned
+            use.count_freed(freed)
         sizes, deletions = use.ledgers, directory.deletions
         async for part in in_steps(list(sizes)):
             for ledger_id in directory.unknown(part):
@@ -476,8 +522,7 @@ class GarbageCollector:
 
     async def _compact_urgently(self) -> None:
         """Compact now because disk space is low, unless an operator has disabled or suspended compaction."""
-        kind = next((kind for kind in (self.major, self.minor) if kind.enabled and not kind.held), None)
-        if kind is not None:
+        if (kind := self._allowed_kind) is not None:
             kind.running = True
             try:
                 await self._compact_kind(kind, self._runtime.now())
@@ -504,24 +549,29 @@ class GarbageCollector:
         free = [await directory.movable_bytes() for directory in self._directories]
         for number, directory in sorted(enumerate(self._directories), key=lambda each: free[each[0]]):
             uses = self._uses[number]
+            survivors = sum(use.live for use in uses.values() if use.live_share(limit) < threshold)
             for _, log_id in sorted((int(use.live_share(limit) * BUCKETS), log_id) for log_id, use in uses.items()):
-                if self._runtime.now() - self._reclaimed > self._configuration.gcWaitTime / 1000 and worked:
+                if worked and self._reclaim_is_due:
                     await self._reclaim()
                 worked = False
                 if kind.held or self.outside_hours or (end is not None and self._runtime.now() > end):
                     break
                 if last_resort and self._pressure is not Pressure.READ_ONLY:
-                    return
-                use = uses.get(log_id)
+                    break
+                if (use := uses.get(log_id)) is not None and use.live_share(None) < threshold:
+                    worked = await self._punch(number, log_id, 1.0)
+                    survivors -= use.live if use.live_share(limit) >= threshold else 0
                 if use is not None and use.live_share(limit) >= threshold:
-                    worked = await self._find_superseded(directory, log_id, use, threshold)
+                    worked |= await self._find_superseded(directory, log_id, use, threshold)
                     if last_resort and not use.orphans_counted:
                         await self._find_orphans(directory, log_id, use)
                 if use is not None and use.live_share(limit) < threshold:
-                    await self._compact(number, directory, log_id)
+                    apart = survivors >= APART_SHARE * self._configuration.logSizeLimit
+                    await self._compact(number, directory, log_id, apart)
                     worked = True
+            await directory.close_survivors_log()
 
-    async def _find_orphans(self, directory: Partition, log_id: int, use: _LogUsage) -> None:
+    async def _find_orphans(self, directory: Partition, log_id: int, use: LogUsage) -> None:
         """Find the records of an entry log that a crash or a failed flush left out of the index, and count them as
         garbage. Sealed logs are skipped, because all their records were indexed."""
         use.orphans_counted = True
@@ -535,7 +585,7 @@ class GarbageCollector:
             log.warning("cannot scan %s for unused entries: %s", directory.log_path(log_id), error)
             directory.reads.on_suspect_log(log_id)
 
-    async def _find_superseded(self, directory: Partition, log_id: int, use: _LogUsage, threshold: float) -> bool:
+    async def _find_superseded(self, directory: Partition, log_id: int, use: LogUsage, threshold: float) -> bool:
         """Scan a log for old copies of overwritten entries, and count them as garbage. Returns whether it scanned: it
         does so only if such copies could bring the log's fraction of live bytes below `threshold`."""
         try:
@@ -564,19 +614,26 @@ class GarbageCollector:
         use.count_live(live)
         return True
 
-    async def _compact(self, number: int, directory: Partition, log_id: int) -> None:
-        """Move a log's live entries to the current log, then delete it."""
+    @property
+    def _unlimited(self) -> bool:
+        """Whether a lack of space overrides the rate limit. It never overrides one that an operator has chosen."""
+        if self._configuration.compactionUnlimitedWhenUrgent and self._pressure >= Pressure.URGENT:
+            return (self._rate.rate, self._by_bytes) == self._initial_rate
+        return self._pressure is Pressure.READ_ONLY and self._default_rate  # there are no writes to protect
+
+    async def _compact(self, number: int, directory: Partition, log_id: int, apart: bool) -> None:
+        """Move a log's live entries to the current log, or to one `apart` from new entries. Then delete it."""
         uses, found, moved = self._uses[number], 0, 0
 
         async def move(batch: LiveEntries) -> None:
             nonlocal found, moved
             found += len(batch.records)
-            # On a read-only bookie the default limit has no writes to protect.
-            if self._pressure is not Pressure.READ_ONLY or not self._default_rate:
+            if not self._unlimited:
                 await self._rate.take(sum(batch.records.sizes) if self._by_bytes else len(batch.records))
-            moved += await directory.rewrite(batch)
+            moved += await directory.rewrite(batch, apart)
 
-        stepwise = self._pressure >= Pressure.TIGHT or 2 * uses[log_id].live > await directory.movable_bytes()
+        tight = self._pressure >= Pressure.TIGHT and HEADROOM_FACTOR * uses[log_id].live >= self._headroom
+        stepwise = tight or 2 * uses[log_id].live > await directory.movable_bytes()
         try:
             if not stepwise:
                 generation, mover = directory.index_generation, directory.mover(log_id)
@@ -619,7 +676,7 @@ class GarbageCollector:
     def _batch_limits(self) -> tuple[float, float]:
         """The maximum size of a compaction batch, as (entries, bytes). Writing a batch delays journal syncs, so batches
         shrink when the operator sets a low compaction rate."""
-        burst = self._rate.rate * BURST_SECONDS if self._rate.rate > 0 else math.inf
+        burst = self._rate.rate * BURST_SECONDS if self._rate.rate > 0 and not self._unlimited else math.inf
         if self._by_bytes:
             return BATCH_ENTRIES, min(BATCH_BYTES, burst)
         return min(BATCH_ENTRIES, burst), BATCH_BYTES

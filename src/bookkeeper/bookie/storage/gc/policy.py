@@ -18,11 +18,13 @@ class Pressure(IntEnum):
     """How short of disk space the storage is. Each level adds to the actions taken at the lower levels."""
 
     NONE = 0
-    TIGHT = 1
-    """Space is low, so each entry log is compacted and truncated piece by piece, which needs almost no free space."""
-    URGENT = 2
+    FILLING = 1
+    """A disk nears its warning threshold, so every pass punches holes, without waiting for a compaction."""
+    TIGHT = 2
+    """Space is low, so an entry log whose copy might fill the disk is compacted and truncated piece by piece."""
+    URGENT = 3
     """A disk is full or almost full, so garbage collection and compaction run without waiting for their intervals."""
-    READ_ONLY = 3
+    READ_ONLY = 4
     """The bookie is read-only for lack of space, so even logs with little garbage are compacted."""
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 
 from ....errors import CorruptStorageError
 from .fences import BlockChanges, PackedFences
@@ -92,6 +93,11 @@ class StorageIndex(ABC):
     def get(self, ledger_id: int, entry_id: int) -> int:
         return self.get_many([(ledger_id, entry_id)])[0]
 
+    def span(self, ledger_id: int, first: int, count: int) -> tuple[list[int], list[int]]:
+        """The first `count` of `places`, as a list of ids and a list of locations."""
+        places = list(islice(self.places(ledger_id, first), count))
+        return [entry_id for entry_id, _ in places], [location for _, location in places]
+
     def entries(self, ledger_id: int) -> array[int]:
         """All entry ids of a ledger, ascending."""
         return array("q", (entry_id for entry_id, _ in self.places(ledger_id, 0)))
@@ -104,6 +110,11 @@ class StorageIndex(ABC):
     @property
     def needs_checkpoint(self) -> bool:
         """Whether the index has damaged parts to rebuild or changes to make durable. Does not block."""
+        return False
+
+    @property
+    def scans_logs(self) -> bool:
+        """Whether a background task may be scanning entry logs for missing entries. Does not block."""
         return False
 
     def estimate_count(self) -> int | None:

@@ -15,7 +15,7 @@ from struct import Struct
 
 from ....errors import CorruptStorageError
 from ....runtime import KeyValueStore
-from ..packing import INDEX_CHUNK, cut, decode_longs, longs, pairs
+from ..packing import INDEX_CHUNK, cut, decode_longs, decode_places, encode_moves, longs, pairs
 
 _KEY = Struct(">qq")
 _VALUE = Struct(">q")
@@ -75,6 +75,13 @@ class LocationIndex:
         for key, value in self._store.iterate(_KEY.pack(ledger_id, first), _range(ledger_id)[1]):
             yield _KEY.unpack(key)[1], _location(value)
 
+    def span(self, ledger_id: int, first: int, count: int) -> tuple[list[int], list[int]]:
+        """The first `count` of `places`, as a list of ids and a list of locations."""
+        found = self._store.first_in(_KEY.pack(ledger_id, first), _range(ledger_id)[1], count)
+        if (places := decode_places(found)) is None:
+            raise CorruptStorageError(f"the index has a key or location of the wrong size for ledger {ledger_id}")
+        return places
+
     def entries(self, ledger_id: int) -> array[int]:
         """All entry ids of a ledger, ascending."""
         return array("q", (_VALUE.unpack_from(key, 8)[0] for key, _ in self._store.iterate(*_range(ledger_id))))
@@ -127,9 +134,8 @@ class LocationIndex:
                 current = self.get_many([move[:2] for move in part])
                 part = [move for move, location in zip(part, current, strict=True) if location == move[2]]
             if part:
-                ledger_ids, entry_ids, _, places = zip(*part, strict=True)
                 batch = self._store.batch()
-                batch.put_many(cut(pairs(ledger_ids, entry_ids), KEY_SIZE), longs(places))
+                batch.put_many(*encode_moves(list(part)))
                 self._store.write(batch, sync=False)
             moved += len(part)
             give_way()

@@ -246,6 +246,10 @@ class FileIndex(StorageIndex):
     def needs_checkpoint(self) -> bool:
         return bool(self.table.pending or self.table.sync_unfinished or self.table.damaged)
 
+    @property
+    def scans_logs(self) -> bool:
+        return bool(self.table.unverified)
+
     def estimate_count(self) -> int:
         return self.table.entry_count
 

@@ -43,7 +43,16 @@ PROCEDURES = (
     MACHINE_RESTARTED,
     DRAINED,
 )
-BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads", MERGED, PACKING)
+BACKGROUND = (
+    "consumer group",
+    "retention",
+    "autorecovery",
+    "surplus copies dropped",
+    "holes punched",
+    "stale reads",
+    MERGED,
+    PACKING,
+)
 COMPACTION = (COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED, "subscriber", "a crash during compaction")
 
 FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *COMPACTION, *ENGINES, "striped", "unstriped", STRANDED, *FAULTS)
@@ -96,8 +105,8 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.settings["packedFencesThreshold"] = rng.choice((1, 1, 1, 3, 0))
     _add_groups(rng, run)
     _add_machines(rng, run)
-    if not STREAM_WRITERS.isdisjoint(run.programs) and rng.random() < 0.2:
-        run.programs["drainers"] = 1
+    _add_draining(rng, run)
+    _add_holes(rng, run)
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings
@@ -142,6 +151,18 @@ def _add_programs(rng: random.Random, run: Configuration, options: Options) -> N
         run.settings |= HOSTILE_SETTINGS
     if run.quorums[2] == 1:
         run.programs.pop("replacers", None)
+
+
+def _add_draining(rng: random.Random, run: Configuration) -> None:
+    if not STREAM_WRITERS.isdisjoint(run.programs) and rng.random() < 0.2:
+        run.programs["drainers"] = 1
+
+
+def _add_holes(rng: random.Random, run: Configuration) -> None:
+    """Let bookies punch holes, and sometimes add a client whose deleted ledgers are long enough for that."""
+    punches = run.settings["compactionPunchHoles"] = rng.random() < 0.7
+    if punches and "writers" in run.programs and rng.random() < 0.6:
+        run.programs["expirers"], run.settings["logSizeLimit"] = 1, rng.choice((16 << 10, 64 << 10))
 
 
 def _add_merging(rng: random.Random, run: Configuration) -> None:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from ....bookie.node.exit_code import ExitCode
+from ....bookie.storage.gc.punching import PUNCHED
 from ....client.client import BookKeeper
 from ....client.recovery import LENGTH_UNKNOWN
 from ....errors import BookieUnavailableError, BookKeeperError
@@ -230,6 +231,8 @@ class CombinedWorkload:
             self.sim.fail(Violation(f"{record.getMessage()}: {error!r}"))
         if str(record.msg).startswith(COPY_DROPPED):
             self.world.feature("surplus copies dropped")
+        if record.msg == PUNCHED:
+            self.world.feature("holes punched")
         if record.msg == LENGTH_UNKNOWN and isinstance(record.args, tuple):
             self.history.length_unknown(record.args[0])
 

@@ -54,6 +54,7 @@ class Clients:
             "browsers": ("x", programs.browse),
             "samplers": ("s", programs.sample),
             "deleters": ("d", programs.delete),
+            "expirers": ("ex", programs.expire),
             "heavy": ("y", contention.heavy),
             "light": ("l", contention.light),
             "cancellers": ("i", Cancellers(programs, self._sim.report.cancelled).run),

@@ -351,12 +351,27 @@ class Programs:
                     for entry in await reader.batch_read(first, max_count=rng.randint(1, 30)):
                         checker.delivered(entry.entry_id, entry.data, reader.last_add_confirmed)
 
+    async def expire(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Write a ledger of large entries, and usually delete it at once, like a segment with a short retention."""
+        async with time_limit("creating a ledger"):
+            writer = await self.create_ledger(bk)
+        ledger = self.track(writer.id)
+        try:
+            for _ in range(rng.randint(2, 6)):
+                await self.append(writer, ledger, rng.randrange(8000))
+        finally:
+            await self._finish(writer, ledger, rng)
+        if rng.random() < 0.7:
+            await self._delete(bk, ledger)
+        await asyncio.sleep(rng.random() * 2)
+
     async def delete(self, bk: BookKeeper, rng: random.Random) -> None:
         """Delete a random ledger, even if it is still being written."""
         await asyncio.sleep(1 + rng.random() * 4)
-        ledger = self._choose_ledger(rng)
-        if ledger is None:
-            return
+        if (ledger := self._choose_ledger(rng)) is not None:
+            await self._delete(bk, ledger)
+
+    async def _delete(self, bk: BookKeeper, ledger: LedgerHistory) -> None:
         ledger.delete_started = True
         self.cluster.world.note(f"ledger {ledger.ledger_id}", "is being deleted")
         async with time_limit("deleting a ledger"):

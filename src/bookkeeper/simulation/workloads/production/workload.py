@@ -80,6 +80,7 @@ class ProductionWorkload:
             "ledgerDirectories": deployment.ledger_directories,
             "autoRecoveryDaemonEnabled": deployment.embedded,
             "packedFencesThreshold": threshold,
+            "compactionPunchHoles": sim.world.rng_for("holes").random() < 0.6,
         }
         sim.create_cluster(len(deployment.engines), SETTINGS | settings | dict(sim.options.settings), {})
         self._cluster = cluster = sim.cluster

@@ -411,7 +411,7 @@ def test_throttled_compaction_writes_in_small_batches(monkeypatch, settings, thr
         storage.delete_ledger(2)
         (directory,) = storage.directories
         rewrite = directory.rewrite
-        monkeypatch.setattr(directory, "rewrite", lambda batch: batches.append(len(batch.records)) or rewrite(batch))
+        monkeypatch.setattr(directory, "rewrite", lambda batch, _: batches.append(len(batch.records)) or rewrite(batch))
         await collect(storage, Path("/storage"), **settings)
         await check(storage, 1, range(3000), 1000)
         return True
