@@ -110,16 +110,38 @@ class EntryChecker:
             entry_id = first_entry_id + len(spans)
             if not self._is_entry(ledger_id, entry_id, body, start, end):
                 break
-            digest_at = start + _HEADER_SIZE
-            payload_at = digest_at + self._size
-            if end - payload_at < JOIN_BELOW:
-                digest = self._digest(body[start:digest_at], body[payload_at:end])
-            else:
-                digest = self._of_pieces(body[start:digest_at], view[payload_at:end])
-            if not self._matches(digest, body, digest_at):
+            if not self._is_intact(body, view, start, end):
                 break
+            payload_at = start + _HEADER_SIZE + self._size
             spans.append((ledger_id, entry_id, body, payload_at, end, int(read_i64_be(body, start + 24))))
         return spans
+
+    def count_intact(
+        self, ledger_id: int, entry_ids: list[int], positions: list[int], data: bytes, base: int
+    ) -> tuple[int, int]:
+        """Check the entries that start at `positions`, each after its size, where `data` starts at `base`. Returns
+        their number and their bytes with the sizes, up to one that is bad or incomplete."""
+        view, count, total = memoryview(data), 0, 0
+        for position in positions:
+            start = position - base
+            if not 4 <= start <= len(data):
+                break
+            end = start + int(read_i32_be(data, start - 4))
+            if not self._is_entry(ledger_id, entry_ids[count], data, start, end):
+                break
+            if not self._is_intact(data, view, start, end):
+                break
+            count, total = count + 1, total + 4 + end - start
+        return count, total
+
+    def _is_intact(self, data: bytes, view: memoryview, start: int, end: int) -> bool:
+        digest_at = start + _HEADER_SIZE
+        payload_at = digest_at + self._size
+        if end - payload_at < JOIN_BELOW:
+            digest = self._digest(data[start:digest_at], data[payload_at:end])
+        else:
+            digest = self._of_pieces(data[start:digest_at], view[payload_at:end])
+        return self._matches(digest, data, digest_at)
 
 
 def split_entries(body: bytes, max_count: int) -> list[bytes]:

@@ -223,6 +223,18 @@ class DummyDigest(Digest, field="0s"):
         return b""
 
 
+def _crc_takes_views() -> bool:
+    """Older releases of google-crc32c take only `bytes`."""
+    try:
+        google_crc32c.extend(0, memoryview(b"view"))
+    except TypeError:
+        return False
+    return True
+
+
+_CRC_TAKES_VIEWS = _crc_takes_views()
+
+
 class Crc32cDigest(Digest, field="I"):
     """CRC-32C, computed by the processor."""
 
@@ -230,7 +242,7 @@ class Crc32cDigest(Digest, field="I"):
     sum = staticmethod(google_crc32c.value)
 
     def sum_pieces(self, header: bytes, payload: bytes | memoryview, /) -> int:
-        return int(google_crc32c.extend(google_crc32c.value(header), bytes(payload)))  # it takes no views
+        return int(google_crc32c.extend(google_crc32c.value(header), payload if _CRC_TAKES_VIEWS else bytes(payload)))
 
 
 class Crc32Digest(Digest, field="Q"):

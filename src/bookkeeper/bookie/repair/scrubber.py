@@ -25,7 +25,7 @@ from .validation import belongs, ids_only, verifier_for
 
 log = logging.getLogger(__name__)
 
-PART = 256
+PART = 2048
 """The maximum number of entries that the background check for damaged data verifies per batch."""
 
 LEDGER_BYTES = 64 << 10

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from ...errors import DigestMismatchError
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.digest import digest_for
 from ...quorum.distribution import Distribution
 from ...types import BookieId, DigestType
-from ..storage.verification import Verifier
+from ..storage.verification import DigestVerifier, Verifier
 
 
 def verifier_for(metadata: LedgerMetadata) -> Verifier:
@@ -16,16 +15,7 @@ def verifier_for(metadata: LedgerMetadata) -> Verifier:
     The oldest metadata format has neither. Then only the ledger id, the entry id and the minimum size are checked.
     """
     digest = digest_for(metadata.digest_type or DigestType.DUMMY, metadata.password or b"")
-    ledger_id = metadata.ledger_id
-
-    def verify(entry_id: int, entry: bytes) -> str | None:
-        try:
-            digest.verify(ledger_id, entry_id, entry)
-        except DigestMismatchError as error:
-            return str(error.args[0])
-        return None
-
-    return verify
+    return DigestVerifier(digest, metadata.ledger_id)
 
 
 def belongs(metadata: LedgerMetadata, bookie: BookieId, entry_id: int) -> bool:
