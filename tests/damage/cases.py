@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from .images import KILLED_EARLY, KILLED_WRITING, STOPPED, Image, write_files
+from .images import KILLED_EARLY, KILLED_WRITING, PUNCHED, STOPPED, Image, write_files
 from .machine import BLOCK
 
 SECTOR = 512
@@ -23,6 +23,7 @@ KINDS = {
     "table": r"\.sst",
     "pointer": r"/(CURRENT|SYNCED)",
     "cookie": r"/VERSION",
+    "deleted-fences": r"/DELETED_FENCES",
     "other": r".",
 }
 """A file has the first kind that matches the end of its path."""
@@ -65,7 +66,7 @@ def cases_of(image, seed=None):
     for kind, name in _chosen_files(image):
         rng = None if seed is None else random.Random(f"{seed} {image.engine} {image.stop} {len(cases)}")
         cases += (Case(image, kind, name, *each) for each in _damages(image, kind, name, rng))
-    if image.stop not in (KILLED_EARLY, KILLED_WRITING):
+    if image.stop not in (KILLED_EARLY, KILLED_WRITING, PUNCHED):
         for name in sorted({match[0] for name in image.files if (match := re.match(f".*{_DATABASE}", name))}):
             older = {path: data for path, data in image.history[0].items() if path.startswith(f"{name}/")}
             cases += [
@@ -73,6 +74,9 @@ def cases_of(image, seed=None):
                 Case(image, DATABASE, name, "empty", partial(_replace_directory, {})),
                 Case(image, DATABASE, name, "older copy", partial(_replace_directory, older)),
             ]
+    if image.stop == PUNCHED:  # the index is then rebuilt from a log with a hole
+        name = "ledgers/current/" + ("locations" if image.engine == "Db" else "0")
+        cases.append(Case(image, DATABASE, name, "delete", lambda _, path: shutil.rmtree(path)))
     return cases
 
 
@@ -85,6 +89,8 @@ def _chosen_files(image):
     for (kind, _), names in sorted(series.items()):
         if image.stop == KILLED_WRITING:  # these two images add only new states of the journal
             names = names[-1:] if kind == "journal" else []
+        elif image.stop == PUNCHED:
+            names = names[-1:] if kind in ("entry-log", "deleted-fences") else []
         elif image.stop == KILLED_EARLY and kind not in ("journal", "mark"):
             names = []
         yield from ((kind, name) for name in dict.fromkeys(names[-1:] if kind == "other" else names[:2] + names[-1:]))
@@ -125,10 +131,23 @@ def _edits(kind, data, rng):
             yield f"truncate to {start}", data[:start]
     elif kind == "entry-log":  # the map's offset, the extent, and the first record's size, ledger id and entry id
         yield from (_flipped(data, offset, 2) for offset in (14, 42, 1026, 1035, 1043))
+        if (filler := data.find(b"HOLE") - 12) > 0:
+            yield from _hole_edits(data, filler)
     elif kind == "index-file":  # the master key and the fence
         yield from (_flipped(data, offset, 0) for offset in (12, 35))
     elif kind == "mark":
         yield "truncate to Java's size", data[:16]
+
+
+def _hole_edits(data, filler):
+    """Damage the second extent, each field of a filler, its hole, and the live record after it."""
+    live = filler + 4 + int.from_bytes(data[filler : filler + 4])
+    for offset in (83, filler + 2, filler + 3, filler + 4, filler + 12, filler + 19, filler + 2 * BLOCK, live + 3):
+        yield _flipped(data, offset, 7)
+    yield "zero the filler's head", _zeroed(data, filler, filler + 20)
+    size = live - filler + int.from_bytes(data[live : live + 4])
+    yield "extend the filler over a live record", data[:filler] + size.to_bytes(4) + data[filler + 4 :]
+    yield "give a live record a dead id", data[: live + 11] + bytes([data[live + 11] + 1]) + data[live + 12 :]
 
 
 def _record_starts(data):

@@ -7,19 +7,23 @@ from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import patch
 
 from bookkeeper.bookie.journal.last_synced import read_synced_end
+from bookkeeper.bookie.storage.gc.policy import Pressure
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol.messages import Status
-from tests.support.bookie import METADATA_URI, PASSWORD, RawClient, add, fence, init_cluster
+from tests.support.bookie import METADATA_URI, PASSWORD, RawClient, add, entry, fence, init_cluster
 from tests.support.waiting import until
 
-from .machine import Ledger, Machine, content
+from .machine import BLOCK, Ledger, Machine, content
 
 ENGINES = ("Db", "Sorted", "Interleaved")
 STOPS = STOPPED, KILLED, KILLED_EARLY, KILLED_WRITING = "stopped", "killed", "killed-early", "killed-writing"
 """A clean stop; a kill after checkpoints; a kill before the run's first checkpoint; a kill right after an add."""
+PUNCHED = "punched"
+"""A later clean stop. The last log has a hole, and a deleted ledger that the next collection punches out."""
 
 
 @dataclass(frozen=True)
@@ -126,6 +130,27 @@ class _Workload:
         files, mark = self.machine.files, self.bookie.journals.of(0).mark()
         await until(lambda: read_synced_end(files, f"{self.machine.home}/journal/current")[:2] == mark, pause=0.02)
 
+    async def punch(self):
+        """Fill the current log with live and dead ledgers in turn, and collect the first dead one, which is fenced."""
+        storage, dead = self.bookie.storage, []
+        for _ in range(2):
+            await self.create(3)
+            dead.append(ledger_id := await self.create(0))
+            for entry_id in range(10):
+                await self._client.v3(add(ledger_id, entry_id, entry=entry(ledger_id, entry_id, b"x" * BLOCK)))
+        await self.create(3)
+        await self.fence(dead[0], close=False)
+        await self.bookie.parts.checkpointer.flush()
+        await storage.directories[0].close_log()
+        await self.bookie.metadata.ledgers.remove(dead[0])
+        storage.garbage_collector.set_pressure(Pressure.FILLING)
+        with patch.object(storage.garbage_collector, "set_pressure"):
+            await storage.garbage_collector.collect()
+        with self.machine.files.open(f"{storage.directories[0].path}/VERSION") as file:
+            assert storage.garbage_collector.compacted_bytes or not file.hole_unit(), "no hole was punched"
+        await self.bookie.metadata.ledgers.remove(dead[1])
+        del self.machine.ledgers[dead[1]]
+
     def image(self, stop=""):
         machine, history = self.machine, list(self._history)
         self._history.append(files := _read_files(machine.home))
@@ -133,7 +158,7 @@ class _Workload:
 
 
 async def build_images(home, engine):
-    """Return an image for each of `STOPS`. They share `home`, so only one can be in use at a time."""
+    """Return an image for each of `STOPS` and `PUNCHED`. They share `home`, so only one can be in use at a time."""
     work = _Workload(home, engine)
     await init_cluster(work.machine)
     await work.create_foreign(3)
@@ -160,4 +185,7 @@ async def build_images(home, engine):
     # The kill must come before the journal's timer, however slowly this process runs.
     not_updated = {name: data for name, data in early.files.items() if name.endswith("/lastSynced")}
     writing = replace(writing, files=writing.files | not_updated, recent=frozenset({recent}))
-    return {image.stop: image for image in (work.image(STOPPED), killed, early, writing)}
+    stopped = work.image(STOPPED)
+    async with work.running():
+        await work.punch()
+    return {image.stop: image for image in (stopped, killed, early, writing, work.image(PUNCHED))}

@@ -15,6 +15,7 @@ from bookkeeper.runtime.real import RealRuntime
 from tests.support.bookie import METADATA_URI, bookie_config, entry
 
 SETTINGS = {
+    "compactionPunchHoles": True,
     "flushInterval": 3_600_000,
     "gcWaitTime": 3_000_000,
     "journalMaxBackups": 1,

@@ -28,6 +28,8 @@ SAMPLE = {
     "Db stopped table .*/locations/.*: flip bit 0 at 0": REPAIRED,
     "Db killed table .*/locations/.*: flip bit 0 at 0": REFUSED,
     "Db stopped entry-log .*: zero the sector at 0": SERVED,
+    "Db punched entry-log .*: extend the filler over a live record": SERVED,
+    "Sorted punched deleted-fences .*: delete": SERVED,
     "Db killed cookie .*: truncate to 0": REFUSED,
     "Sorted killed wal .*: delete": REFILLED,
     "Db stopped entry-log .*: delete": REPAIRED,

@@ -44,9 +44,9 @@ def require_hosts(file_system):
 class Host:
     """A machine that is off until `boot`. With a `file_system`, it has a disk at `MOUNT_POINT`."""
 
-    def __init__(self, root, name, network, file_system=None):
+    def __init__(self, root, name, network, file_system=None, disk_bytes=DISK_BYTES):
         self.name, self.address, self.home = name, ADDRESSES[name], root / name
-        self._network, self._file_system = network, file_system
+        self._network, self._file_system, self._disk_bytes = network, file_system, disk_bytes
         self._holder, self._disk, self._processes = Process(root / name / "namespaces.log"), None, []
         (etc := self.home / "etc").mkdir(parents=True)
         names = {"localhost": "127.0.0.1", **ADDRESSES}
@@ -62,7 +62,7 @@ class Host:
         """Give the host, which must be off, an empty disk."""
         self.discard_disk()
         with self._image.open("xb") as image:
-            image.truncate(DISK_BYTES)
+            image.truncate(self._disk_bytes)
         kind = self._file_system
         subprocess.run([require(f"mkfs.{kind}"), "-q", *FORMAT[kind], self._image], check=True)
 
@@ -139,6 +139,11 @@ class Host:
             os.close(fuse)
         kind = self._file_system
         await self.run("mount", "-n", "-t", kind, "-o", MOUNT_OPTIONS[kind], "/run/disk", MOUNT_POINT)
+
+    @property
+    def disk_pid(self):
+        """The process to which SIGUSR1 means that the power fails at the disk's next flush."""
+        return self._disk.pid
 
     async def stop_disk(self):
         """Cut the disk's power, and leave the rest of the host running. Return the number of sectors that it lost."""

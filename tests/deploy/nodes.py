@@ -8,7 +8,7 @@ import time
 from tests.chaos.process import Stuck, until
 
 from .cache import install
-from .hosts import Host, require_hosts
+from .hosts import DISK_BYTES, Host, require_hosts
 from .kafka_load import PARTITIONS, TOPIC
 from .load import Load
 from .manual import block
@@ -33,9 +33,9 @@ def manual_command(name, containing):
 
 
 class Cluster:
-    def __init__(self, root, network, file_system, options):
+    def __init__(self, root, network, file_system, options, disk_bytes):
         self.network, self._options = network, options
-        self.hosts = [Host(root, name, network, file_system) for name in NAMES]
+        self.hosts = [Host(root, name, network, file_system, disk_bytes) for name in NAMES]
         self.client = Host(root, "client", network)
         self.load = Load(self.client, ",".join(f"{host.name}:9092" for host in self.hosts))
         self.etcds, self.nodes = {}, {}
@@ -112,12 +112,12 @@ class Cluster:
 
 
 @contextlib.asynccontextmanager
-async def three_hosts(root, *options, file_system="ext4", delay=0.0):
+async def three_hosts(root, *options, file_system="ext4", delay=0.0, disk_bytes=DISK_BYTES):
     """Boot a new `Cluster`, whose nodes get further `options`. The logs stay in `root`."""
     install("etcd-server", "etcd-client", "curl")
     require_hosts(file_system)
     with Network(delay) as network:
-        cluster = Cluster(root, network, file_system, options)
+        cluster = Cluster(root, network, file_system, options, disk_bytes)
         try:
             await cluster.client.boot()
             await cluster.boot(*cluster.hosts)

@@ -1,6 +1,7 @@
 """Java and Python bookies exchange directories of the Sorted and Interleaved engines, also across conversions."""
 
 import asyncio
+import shutil
 import subprocess
 import sys
 
@@ -132,3 +133,49 @@ async def test_truncated_logs_and_lost_index_files(new_cluster, connect, tmp_pat
         path.unlink()
     await asyncio.to_thread(bookie.start, OURS)
     await workload.step()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [DB, SORTED])
+@verifies("Disk", "Java reindexes, serves and compacts entry logs in which Python has punched holes")
+async def test_punched_logs(new_cluster, connect, tools, tmp_path, name):
+    idle = engine(name) | {"ledgerDirectories": f"{tmp_path}/a", "compactionRateByEntries": 10**6}
+    often = {"gcWaitTime": 500, "minorCompactionInterval": 1, "majorCompactionInterval": 2}
+    running, log = new_cluster(OURS, **idle), tmp_path / "a/current/0.log"
+    (bookie,) = running.bookies
+    await asyncio.to_thread(running.init_by_us)
+    await asyncio.to_thread(running.start)
+    client, ledgers = await connect(running, "ours-auto"), []
+    for _ in range(6):
+        writer = await client.create(e=1, qw=1, qa=1, digest="CRC32C", password="holes")
+        await writer.fill(300, 10_000)
+        await writer.close()
+        ledgers.append(writer.ledger)
+
+    async def restart(kind, settings):
+        await asyncio.to_thread(bookie.stop)
+        bookie.configure(idle | settings)
+        await asyncio.to_thread(bookie.start, kind)
+        await client.sees(bookie.id)
+
+    async def check():
+        for ledger in ledgers[1::3]:
+            assert await (await client.open(ledger, password="holes")).read() == expected([10_000] * 300)
+
+    await restart(OURS, often | {"compactionPunchHoles": "true"})
+    for dead, left in (((0, 2), 13e6), ((3, 5), 7e6)):
+        await asyncio.gather(*(client.delete(ledgers[number]) for number in dead))
+        await until(lambda left=left: log.stat().st_blocks * 512 < left, "the holes are punched", pause=0.1)
+    await asyncio.to_thread(bookie.stop)
+    rebuild = ["rebuild-db-ledger-locations-index"]
+    if name == SORTED:
+        shutil.rmtree(log.with_name("0"))
+        ids = ",".join(map(str, ledgers[1::3]))
+        rebuild = ["regenerate-interleaved-storage-index-file", "--password", "holes", "--ledgerIds", ids]
+    answer = await asyncio.to_thread(tools.run, bookie.conf, *rebuild)
+    assert answer.code == 0, answer.text
+    await restart(JAVA, {})
+    await check()
+    await restart(JAVA, often)
+    await until(lambda: not log.exists(), "Java has compacted the log", pause=0.1)
+    await check()
