@@ -3,6 +3,7 @@
 import base64
 import json
 import random
+import re
 from decimal import Decimal
 
 import pytest
@@ -59,6 +60,41 @@ def test_an_omitted_value_is_reported_and_filled_in_when_it_arrives(delta, caplo
         delta.send(("a", event("u", lsn, n=lsn, body=f"text {lsn}", sizes=[lsn])), partition=1)
         delta.run(**OPTIONS)
         assert delta.rows("n, body, sizes") == [(3, f"text {lsn}", [lsn])]
+
+
+@pytest.mark.parametrize("mode", ["latest", "append"])
+def test_a_null_that_may_stand_for_a_long_value_is_reported(delta, caplog, mode):
+    def doubtful(*records):
+        delta.send(*records)
+        return delta.run(mode=mode, debezium=True).doubtful_nulls
+
+    row = {"vector": [0.5] * 300, "number": "7" * 5000, "short": [0.5], "text": "x" * 5000, "tags": ["tag"] * 900}
+    nulls, mysql = dict.fromkeys(row), {"source": {"file": "log.1", "pos": 4}}
+    assert not doubtful(("a", event("r", 1, **row)), ("a", event("u", 2, **row | {"tags": [OMITTED]})))
+    assert not doubtful(
+        ("b", event("c", 3, **nulls)),
+        ("b", event("u", 4, **nulls) | {"before": nulls}),
+        ("c", event("u", 5, **nulls) | mysql),
+    )
+    assert "may be wrong" not in caplog.text
+    assert doubtful(("a", event("u", 6, **nulls)), ("d", event("c", 7, **nulls), [("__debezium.oldkey", b"")])) == 4
+    assert re.findall(r"column (\w+) may be wrong.*REPLICA IDENTITY FULL", caplog.text) == ["vector", "number"]
+
+
+@pytest.mark.parametrize(("name", "expected"), [("shop.public.items.Value", 1), ("items", 0)])
+def test_only_debeziums_flattened_events_have_doubtful_nulls(delta, name, expected):
+    vector = {"field": "vector", "type": "array", "items": {"type": "double"}}
+    schema = {"type": "struct", "name": name, "fields": [vector]}
+    delta.send_values(*({"schema": schema, "payload": {"vector": each}} for each in ([0.5] * 300, None)))
+    assert delta.run(mode="latest").doubtful_nulls == expected
+
+
+def test_a_table_without_a_primary_key_is_told_to_append(delta):
+    delta.send((None, event("c", 1, n=1)))
+    with pytest.raises(JobError, match="without a primary key with --mode append"):
+        delta.run(**OPTIONS)
+    delta.run(debezium=True)
+    assert delta.rows("n") == [(1,)]
 
 
 def test_the_placeholder_is_ordinary_text_in_other_records(delta):

@@ -32,6 +32,7 @@ from .decoding import LEGACY_NOTICE, Decoding
 from .formats import DataFile
 from .latest import store_latest
 from .layout import TableFile, packed
+from .long_values import LongValues
 from .naming import ICEBERG_RESERVED
 from .plan import IDENTITY, LATEST, PartitionBy, TablePlan, parse_partitions
 from .rows import RowReader, read_staged
@@ -50,6 +51,7 @@ class Stored(NamedTuple):
     records: int
     dead_letters: int
     unavailable_values: int
+    doubtful_nulls: int
     schema_changes: tuple[str, ...]
 
 
@@ -100,9 +102,7 @@ class BatchWriter:
     def store(self, batch: Batch, subscriber: str) -> Stored:
         """Commit a batch together with its end offset."""
         plan, table, old = self.plan, self.table, self.table.format.row
-        reads = read_options(
-            plan, headers=table.state.options.get("headers") or (plan.debezium and plan.mode == LATEST)
-        )
+        reads = read_options(plan, headers=table.state.options.get("headers") or plan.debezium)
         decoding = replace(self.decoding(), schemas=batch.schemas, topic=reads.topics is not None)
         version = table.next_version()
         columns, staged = self._stage(
@@ -111,6 +111,7 @@ class BatchWriter:
         for notice in {notice for each in staged for notice in each.notices}:
             table.notify(notice)
         row, state = self._evolved(columns, decoding.targets)
+        state, doubtful = self._report_doubtful_nulls(state, staged)
         letters = [file for each in staged for file in each.dead_letter_files]
         replaying = state.replaying and (batch.complete_as_of is None or bool(letters))
         state = replace(
@@ -128,7 +129,22 @@ class BatchWriter:
         else:
             table.commit(version, files, state, packed(Input(file) for each in staged for file in each.files))
         records, dead = sum(each.records for each in staged), sum(each.dead_letters for each in staged)
-        return Stored(records, dead, missing, tuple(changes(old, row)))
+        return Stored(records, dead, missing, doubtful, tuple(changes(old, row)))
+
+    def _report_doubtful_nulls(self, state: State, staged: Sequence[Staged]) -> tuple[State, int]:
+        """Warn of nulls that may stand for long values. Returns the state with the long fields, and the count."""
+        seen, total = LongValues(state.long_fields), 0
+        for each in staged:
+            seen.merge(each.long_values)
+        for name, count in seen.doubtful_nulls().items():
+            if column := self.table.naming.column((), name):
+                total += count
+                self.table.notify(
+                    f"nulls in the column {column} may be wrong, because Debezium can send null for an unchanged long "
+                    "value; if the source is a PostgreSQL table without REPLICA IDENTITY FULL, set that and take a "
+                    "new snapshot"
+                )
+        return replace(state, long_fields=seen.fields), total
 
     def _stage(self, staging: Staging, units: Sequence[Partition]) -> tuple[Columns, list[Staged]]:
         """Run the staging tasks, and merge their columns. A task whose new columns conflict with those of another runs

@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 NEW_KEY_HEADER = "__debezium.newkey"
 """Marks the deletion with which the change of a primary key starts. The insertion has the same source position."""
+OLD_KEY_HEADER = "__debezium.oldkey"
+"""Marks that insertion."""
 _TEXT = "__debezium_unavailable_value"
 _BYTES = _TEXT.encode()
 _SCALARS = {_TEXT, base64.b64encode(_BYTES).decode(), _BYTES.hex(), f'{{"{_TEXT}":"{_TEXT}"}}'}
@@ -29,6 +31,8 @@ class Change(NamedTuple):
     """The place in the database's log."""
     committed: int | None = None
     """The time in the database, in epoch milliseconds."""
+    may_omit: bool = False
+    """Whether it may be from a PostgreSQL table without REPLICA IDENTITY FULL, whose updates omit long values."""
 
     @property
     def source(self) -> tuple[int | None, int | None, bool]:
@@ -49,7 +53,8 @@ def change_of(event: Any) -> Change:
     if not isinstance(row, dict | None):
         raise ValueError("the fields before and after must be objects")
     source = found if isinstance(found := event.get("source"), dict) else {}
-    return Change(operation, row, _position(source), _integer(source.get("ts_ms")))
+    may_omit = "lsn" in source and event.get("before") is None
+    return Change(operation, row, _position(source), _integer(source.get("ts_ms")), may_omit)
 
 
 def unavailable_fields(row: dict[str, Any]) -> list[str]:

@@ -34,9 +34,10 @@ from .columns import (
 )
 from .connect_values import START, Wrappers
 from .conversions import Targets
-from .debezium import NEW_KEY_HEADER, Change, change_of, unavailable_fields
+from .debezium import NEW_KEY_HEADER, OLD_KEY_HEADER, Change, change_of, unavailable_fields
 from .json_values import JsonReader, parse_json
 from .logical_types import Shape
+from .long_values import LongValues
 from .naming import Naming
 from .ordering import SOURCE, Place, places
 from .registry import FRAME_BYTES, Registry
@@ -59,6 +60,8 @@ PLACEHOLDER_NOTICE = (
     "events lack unchanged long values, and the mode append stores Debezium's placeholder; "
     "use --mode latest, or REPLICA IDENTITY FULL in PostgreSQL"
 )
+_NO_KEY = "the record has no key, which the mode latest needs"
+_NO_PRIMARY_KEY = "; store a table without a primary key with --mode append, and exclude it from any pattern"
 _BAD = (ValueError, ArithmeticError, RecursionError, SchemaError, pa.ArrowTypeError, pa.ArrowNotImplementedError)
 
 
@@ -103,6 +106,7 @@ class RecordDecoder:
         self.dead_letters: list[pa.RecordBatch] = []
         self.truncations: list[Place] = []
         self.notices: set[str] = set()
+        self.long_values = LongValues({})
 
     def add(self, records: pa.RecordBatch) -> None:
         """Decode records with the columns `READ_COLUMNS`. Raises `JobError`, and the errors of `Registry.decoder`."""
@@ -162,7 +166,7 @@ class RecordDecoder:
                     if change.operation == "t":
                         self._truncate(some.slice(number, 1), change)
                     elif keyless[number] and self._decoding.latest:
-                        raise ValueError("the record has no key, which the mode latest needs")
+                        raise ValueError(_NO_KEY + _NO_PRIMARY_KEY * self._decoding.debezium)
                     else:
                         kind, row = shape and shape.kind, self._row(some, number, shape, change)
                         if id(kind) not in groups and kind is not None:
@@ -192,7 +196,8 @@ class RecordDecoder:
                 return shape, Change("d", None if self._decoding.latest else row)
         if row is None and (shape is None or shape.kind.name == "struct"):
             raise ValueError("the value is null, but not a tombstone")
-        return shape, Change("u", row)
+        flattened = shape is not None and shape.from_connect and shape.name.rpartition(".")[2] == "Value"
+        return shape, Change("u", row, may_omit=flattened)
 
     def _decode(self, value: bytes) -> tuple[Shape | None, Any]:
         if len(value) >= FRAME_BYTES and value[0] == 0:
@@ -217,14 +222,17 @@ class RecordDecoder:
         decoding, row, deleted = self._decoding, change.row, change.operation == "d"
         from_database = decoding.debezium or (shape is not None and shape.from_connect)
         omitted = unavailable_fields(row) if from_database and isinstance(row, dict) else []
+        if change.may_omit and isinstance(row, dict):
+            moved = change.operation == "c" and None in row.values() and _has_header(records, number, OLD_KEY_HEADER)
+            self.long_values.add(row, omitted, incomplete=moved or change.operation == "u")
         if omitted and decoding.latest:
             row = row | dict.fromkeys(omitted)
         elif omitted:
             self.notices.add(PLACEHOLDER_NOTICE)
         columns = [] if deleted else [column for name in omitted if (column := decoding.naming.column((), name))]
         rekeyed = bool(columns) and change.operation == "c"
-        if deleted and change.position is not None and "headers" in records.schema.names:
-            rekeyed = any(each["key"] == NEW_KEY_HEADER for each in records.column("headers")[number].as_py() or ())
+        if deleted and change.position is not None:
+            rekeyed = _has_header(records, number, NEW_KEY_HEADER)
         row = self._json.convert(row) if shape is None else row
         return _Row(number, row, (deleted, *change.source, columns or None, rekeyed))
 
@@ -300,6 +308,11 @@ class RecordDecoder:
             )
         letters = {"stream": records.column("stream"), "cause": causes, "value": records.column("payload")}
         self.dead_letters.append(pa.record_batch(letters | self._described(records)))
+
+
+def _has_header(records: pa.RecordBatch, number: int, name: str) -> bool:
+    headers = records.column("headers")[number].values if "headers" in records.schema.names else None
+    return headers is not None and name in headers.field("key").to_pylist()
 
 
 def _where(records: pa.RecordBatch, wanted: pa.Array) -> pa.RecordBatch:

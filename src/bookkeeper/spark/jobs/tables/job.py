@@ -40,7 +40,7 @@ RETRY_ONCE, RETRY_FOLLOWING = 300.0, 86_400.0
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
 SPARK_ATTEMPTS = 5
 """How often tasks are run that fail for an unknown reason, such as a killed worker."""
-_TOTALS = ("records", "dead_letters", "batches", "lag", "files", "unavailable_values")
+_TOTALS = ("records", "dead_letters", "batches", "lag", "files", "unavailable_values", "doubtful_nulls")
 
 
 @dataframe_job

@@ -21,6 +21,7 @@ _COUNTERS = {
     "commits": ("batches", "Committed batches"),
     "dead_letters": ("dead_letters", "Records that were set aside"),
     "unavailable_values": ("unavailable_values", "Values that Debezium omitted and the table did not have"),
+    "doubtful_nulls": ("doubtful_nulls", "Nulls that Debezium may have sent for unchanged long values"),
 }
 _GAUGES = {"lag_records": ("lag", "Records not in the table at the last poll"), "files": ("files", "Data files")}
 

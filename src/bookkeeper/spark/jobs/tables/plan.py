@@ -144,6 +144,8 @@ class TableReport:
     """The name under which the job keeps unread records from retention and compaction."""
     unavailable_values: int = 0
     """The values that Debezium omitted and the table did not have, which were stored as null."""
+    doubtful_nulls: int = 0
+    """The nulls that Debezium may have sent for unchanged long values."""
     tables: Mapping[str, TableReport] = field(default_factory=dict, hash=False)
     """With a pattern: the report of each topic. The other fields are then totals."""
 

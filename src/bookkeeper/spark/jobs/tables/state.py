@@ -47,6 +47,8 @@ class State:
     """How many files can be added before a partition may have too many small ones."""
     replaying: bool = False
     """Whether records are read again after a rollback, so that their dead letters may exist."""
+    long_fields: Mapping[str, bool] = field(default_factory=dict)
+    """The value of `LongValues.fields`."""
 
 
 _ADDED = (
@@ -59,5 +61,6 @@ _ADDED = (
     "pending",
     "spare_files",
     "replaying",
+    "long_fields",
 )
 STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=2)

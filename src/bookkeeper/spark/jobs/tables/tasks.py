@@ -28,6 +28,7 @@ from .decoding import CHANGE, DEAD_LETTER, VALUE, Decoding, RecordDecoder
 from .formats import DataFile, FileLayout
 from .keys import Keys
 from .layout import DATA, STAGING, TableFile, new_name
+from .long_values import LongValues
 from .naming import Naming
 from .ordering import Place
 from .registry import connected
@@ -67,6 +68,7 @@ class Staged(NamedTuple):
     key_prefixes: set[bytes]
     key_columns: set[tuple[str, ...]]
     notices: set[str]
+    long_values: LongValues
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,7 @@ class Staging:
             keys.prefixes,
             keys.columns,
             decoder.notices,
+            decoder.long_values,
         )
 
 
