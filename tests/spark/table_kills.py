@@ -127,10 +127,16 @@ class Campaign:
 
     async def kill_worker(self):
         """Kill all Python workers, so that the one with the current task is among them. The first is their parent."""
-        for pid in sorted(pid for pid in _session(self.driver.pid) if b"pyspark.daemon" in _words(pid))[1:]:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-                self.deaths["worker"] += 1
+
+        async def killed():
+            for pid in sorted(pid for pid in _session(self.driver.pid) if b"pyspark.daemon" in _words(pid))[1:]:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+                    self.deaths["worker"] += 1
+            return self.deaths["worker"] > before or await self.is_caught_up()
+
+        before = self.deaths["worker"]
+        await self.until(killed)  # a new driver commits files before it has a worker
 
     async def kill_bookie(self):
         bookie = self.dice.choice(self.cluster.bookies)
