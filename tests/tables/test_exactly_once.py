@@ -2,6 +2,7 @@
 
 import random
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -200,4 +201,6 @@ def test_the_state_keeps_its_stored_form():
         b'"dead_letters":[],"delivered":["d"],"legacy":true,"options":{"history":1},"inferred":["i"],"untyped":["u"],'
         b'"key_columns":[],"truncation":[1,2,3,4,5,6,false],"pending":[["t",1]],"spare_files":7,"replaying":false}'
     )
+    assert table.STATE.decode(stored, "") == state
+    state, stored = replace(state, long_fields={"f": False}), stored[:-1] + b',"long_fields":{"f":false}}'
     assert (table.STATE.encode(state), table.STATE.decode(stored, "")) == (stored, state)
