@@ -181,7 +181,7 @@ class BrokerConfiguration(BaseModel):
         for key in values.keys() - {*known, "ssl.keystore.type", "ssl.truststore.type"}:  # the type is detected
             hint = _hint(key, known)
             if _SECURITY_KEY.search(key):
-                raise ConfigurationError(f"the security setting {key} is not supported: remove it{hint}")
+                raise ConfigurationError(f"the security setting {key} is not supported{hint or ': remove it'}")
             log.warning("unknown broker setting %s is ignored%s", key, hint)
         try:
             config = cls.model_validate({key: value for key, value in values.items() if value != ""})

@@ -34,6 +34,18 @@ _SECURITY_WORD = re.compile(
 )
 _SECURED_LISTENER = re.compile(r"(SSL|SASL)\w*://", re.IGNORECASE)
 
+_COUNTERPARTS = {
+    "security.protocol": "listeners",
+    "ssl.protocol": "ssl.enabled.protocols",
+    "sasl.mechanism": "sasl.enabled.mechanisms",
+    "sasl.mechanisms": "sasl.enabled.mechanisms",
+    "sasl.jaas.config": "sasl.users.file",
+}
+"""Kafka's keys whose purpose another setting of the broker serves."""
+
+_KAFKA_VARIABLE = re.compile("KAFKA_(?:CFG_)?(LISTENERS|SSL_CLIENT_AUTH|AUTHORIZER_CLASS_NAME)")
+"""Variables that secure the broker in Kafka's container images, and that no client uses."""
+
 _BOOKIE_KEYS = (*ServerConfiguration.known_keys(), "journalDirectory", *sorted(IGNORED_KEYS))
 
 
@@ -56,6 +68,9 @@ def ignored_security_settings(properties: Properties, environ: Mapping[str, str]
 
 def intended_key(key: str, cutoff: float = 0.8) -> str | None:
     """Return the most similar key as a node takes it, whatever the prefix, case and punctuation."""
+    for end in sorted([*BROKER_KEYS, *_COUNTERPARTS], key=len, reverse=True):
+        if f".{key}".endswith(f".{end}"):  # also with Kafka's prefix for one listener
+            return BROKER_PREFIX + _COUNTERPARTS.get(end, end)
     keys = {_letters(each): each for each in _BOOKIE_KEYS} | {_letters(k): BROKER_PREFIX + k for k in BROKER_KEYS}
     bare = re.sub("^(brokers?|kafka)", "", _letters(key))
     for each in (bare, _letters(key.partition(".")[2])):
@@ -97,6 +112,8 @@ def _variables(properties: Properties, environ: Mapping[str, str], of_node: bool
     used = set(re.findall(r"\$\{env:([^:}]+)", texts))
     for name, value in environ.items():
         key = re.sub(f"^({'|'.join(ENVIRONMENT_PREFIXES)})", "", name)
+        if of_node and (match := _KAFKA_VARIABLE.fullmatch(name)):
+            key = match[1]
         has_prefix, is_known = key != name, key in _BOOKIE_KEYS
         if has_prefix == is_known or name in used or not value:
             continue
