@@ -4,15 +4,16 @@ import os
 import re
 import shlex
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 import bookkeeper.sync
 from bookkeeper import EARLIEST
 from bookkeeper.administration.diagnosis import holders, space
-from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.metadata.bookie_records import DiskReport
+from bookkeeper.streams.internal import Usage
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.small_disks import NOTICING, full_disks
 from tests.support.waiting import wait_until
@@ -120,7 +121,8 @@ def test_the_suggested_retention_frees_live_records(o, stream):
 
 
 @pytest.mark.parametrize(("stored", "reported"), [(900, False), (100, True)])
-def test_deleted_data_that_is_still_on_disk_is_reported(stored, reported):
-    snapshot = Snapshot(disks={"b1": [DiskReport(1050, 50, contents={"entry logs": 1000})]})
+async def test_deleted_data_that_is_still_on_disk_is_reported(monkeypatch, stored, reported):
+    monkeypatch.setattr(space, "cluster_usage", AsyncMock(return_value=[Usage("/streams", "emptied", None)]))
+    snapshot = Snapshot(disks={"b1": [DiskReport(1050, 50, kinds=["ledger"], contents={"entry logs": 1000})]})
     snapshot.ledgers.count, snapshot.ledgers.stored["b1"] = 1, stored
-    assert bool(space._unreclaimed(snapshot, [], Severity.WARNING)) == reported
+    assert [each.name for each in await space.space_findings(None, snapshot)] == ["space-unreclaimed"] * reported

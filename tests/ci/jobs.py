@@ -55,7 +55,7 @@ class Job:
 
 
 def may_start_spark(path):
-    return "spark" in path or path.startswith("tests/long/")
+    return "spark" in path or path.startswith(("tests/long/", "tests/tables/"))
 
 
 def runs_alone(path):

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from contextlib import aclosing, suppress
 from itertools import islice
+from textwrap import shorten
 
 from ..errors import BKError, MetadataError
 from ..metadata.tree import EphemeralNode
@@ -101,7 +102,7 @@ class Health:
             cluster.address,
             cluster.brokers[cluster.node_id].path if cluster.active else "",
             len(failing),
-            {name: cause[:MAX_REASON_LENGTH] for name, cause in islice(failing.items(), MAX_REASONS)},
+            {name: shorten(cause, MAX_REASON_LENGTH) for name, cause in islice(failing.items(), MAX_REASONS)},
             [each for each in bookies if results[each]],
             [each for each in bookies if not results[each]],
         )

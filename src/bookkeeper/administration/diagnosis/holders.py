@@ -152,8 +152,8 @@ def _shorter_retention(usage: Usage, largest: StreamSpace) -> str:
         options = "--retention", "auto", "--max-age", f"{seconds}s", "--min-segments", "0"
         command = _command(usage, "stream policy", largest.stream, options=options)
     advice = (
-        f"{command} deletes the records older than {duration(seconds)}, now and until you raise that limit, even if a "
-        "consumer group has not read them"
+        f"{command} deletes from about half to all of that: every record once it is {duration(seconds)} old, until you "
+        "raise that limit, even if a consumer group has not read it"
     )
     if behind := sorted({name for each in usage.streams for name in each.subscribers}):
         verb = "keeps" if retention is None or retention.protect_subscriptions else "also deletes"

@@ -49,10 +49,11 @@ async def space_findings(client: BookKeeper, snapshot: Snapshot) -> list[Finding
         usages = await cluster_usage(client, NAMESPACE_SECONDS)
     except BookKeeperError as error:
         return [Finding("streams-unchecked", Severity.NOTE, f"the sizes of the streams are unknown: {text_of(error)}")]
-    found, severity = [], Severity.WARNING if urgent else Severity.NOTE
+    severity = Severity.WARNING if urgent else Severity.NOTE
+    found = _unreclaimed(snapshot, usages, severity) if usages else []
     if sum(each.total for each in usages) >= LEAST_SHARE * min(disks):
         largest = sorted((holder for each in usages for holder in holders(each)), reverse=True)[:EXAMPLES]
-        found = _unreclaimed(snapshot, usages, severity) + [
+        found += [
             Finding("space-held", severity, each.what, each.advice)
             for each in largest
             if each.size >= LEAST_PART * largest[0].size

@@ -29,12 +29,13 @@ def too_few_bookies(snapshot: Snapshot) -> Finding | None:
     if len(snapshot.writable) >= needed:
         return None
     what = f"only {counted(len(snapshot.writable), 'writable bookie')}"
+    remedy = None
+    if snapshot.read_only and not snapshot.down:
+        remedy = "make the read-only bookies writable, or add bookies"
+        if any(disk.full for disks in snapshot.disks.values() for disk in disks):
+            remedy = "disks are full, so a restart does not help: free space as the later findings advise, or add disks"
     if not snapshot.writable:
-        advice = (
-            "make the read-only bookies writable, or add bookies"
-            if snapshot.read_only and not snapshot.down
-            else restart_advice(snapshot)
-        )
+        advice = remedy or restart_advice(snapshot)
         return Finding("no-bookies", Severity.DANGER, "no bookie is writable", advice)
     in_use = snapshot.ledgers.widest or snapshot.ledgers.newest_width or DEFAULT_ENSEMBLE_SIZE
     return Finding(
@@ -42,9 +43,7 @@ def too_few_bookies(snapshot: Snapshot) -> Finding | None:
         Severity.DANGER if len(snapshot.writable) < in_use else Severity.WARNING,
         f"{what}: ledgers with ensemble size {needed} cannot be created on running bookies alone, and failed bookies "
         "cannot be replaced",
-        "make the read-only bookies writable, or add bookies"
-        if snapshot.read_only and not snapshot.down
-        else "start more bookies, such as any that are down, or use a smaller ensemble size",
+        remedy or "start more bookies, such as any that are down, or use a smaller ensemble size",
     )
 
 
@@ -153,7 +152,8 @@ def read_only(snapshot: Snapshot) -> Finding | None:
     )
     remedies = {
         "setting": "restart {} without `--readOnly` and `forceReadOnlyBookie`",
-        "operator": "an operator has stopped the writes to {}: `bookkeeper bookies readonly BOOKIE --off` undoes that",
+        "operator": "an operator has stopped the writes to {}: `bookkeeper bookies readonly BOOKIE --off` undoes that, "
+        "and `bookkeeper bookies decommission BOOKIE` removes a drained bookie once it is stopped",
         "": "free or add disk space on {}; a bookie becomes writable when usage falls below `diskUsageLwmThreshold`",
     }
     groups: dict[str, list[str]] = {}
