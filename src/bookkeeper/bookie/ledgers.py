@@ -107,6 +107,7 @@ class LedgerTable:
         self._storage = storage
         self._limit = limit
         self._handles: dict[int, BookieLedger] = {}  # in the order in which eviction examines them
+        self._expected: dict[int, BookieLedger] = {}  # of ledgers that do not exist yet, while polls wait for them
         self._trim_scheduled = False
         self._deleted: dict[int, float] = {}  # ledger id -> when to forget it; least recently used first
         self.on_polls_due: Callable[[BookieLedger, int | None], None] = _no_polls
@@ -156,8 +157,18 @@ class LedgerTable:
             raise NoLedgerError(f"ledger {ledger_id} not found on this bookie")
         return self._add(ledger_id, lac_known=False)
 
+    def expect(self, ledger_id: int) -> BookieLedger:
+        """Return the handle that a ledger will get once it is created, for polls to wait on. Call `release` later."""
+        return self._expected.setdefault(ledger_id, BookieLedger(ledger_id, fenced=False, lac_known=False))
+
+    def release(self, handle: BookieLedger) -> None:
+        """Forget a handle from `expect`, unless a poll waits on it."""
+        if handle.polls is None and self._expected.get(handle.ledger_id) is handle:
+            del self._expected[handle.ledger_id]
+
     def _add(self, ledger_id: int, *, lac_known: bool) -> BookieLedger:
-        handle = BookieLedger(ledger_id, fenced=self._storage.is_fenced(ledger_id), lac_known=lac_known)
+        handle = self._expected.pop(ledger_id, None) or BookieLedger(ledger_id, fenced=False, lac_known=False)
+        handle.fenced, handle.lac_known = self._storage.is_fenced(ledger_id), lac_known
         self._handles[ledger_id] = handle
         if len(self._handles) > self._limit and not self._trim_scheduled:
             self._schedule_trim()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from functools import cached_property, partial
@@ -65,7 +66,10 @@ MAX_BATCH_ENTRY_BYTES = 16 << 10
 """A range read uses batch requests only if entries are known to be this small."""
 
 TAIL_BACKOFF = Backoff(first=0.05, longest=5.0)
-"""The backoff used while tailing a ledger, after an error or a long poll that returns early without the entry."""
+"""The backoff used while tailing a ledger, after an error or a long poll that returns early without a higher LAC."""
+
+TAIL_UNWRITTEN_PAUSE = 0.25
+"""The longest pause between polls of bookies that cannot wait for a ledger's first entry, such as Java's."""
 
 
 class ReadableLedger(LedgerHandle):
@@ -263,40 +267,40 @@ class ReadableLedger(LedgerHandle):
             elif self._deleted:
                 raise NoSuchLedgerOnMetadataError("the ledger was deleted", ledger_id=self.id)
             else:
-                polled = await self._await_progress(next_id, poll_timeout, parallel, pauses)
+                polled = await self._await_progress(poll_timeout, parallel, pauses)
                 if polled is not None and polled.entry_id == next_id:
                     yield polled
                     next_id += 1
 
-    async def _await_progress(
-        self, entry_id: int, timeout: float, parallel: bool, pauses: _TailPauses
-    ) -> LedgerEntry | None:
-        """Long-poll once, for up to `timeout` seconds, for the LAC to advance towards `entry_id`.
+    async def _await_progress(self, timeout: float, parallel: bool, pauses: _TailPauses) -> LedgerEntry | None:
+        """Long-poll once, for up to `timeout` seconds, for the LAC to advance.
 
-        Returns the entry if the poll's response included it.
+        Returns the entry after the old LAC if the poll's response included it.
         """
         polled: LedgerEntry | None = None
-        now = self._context.runtime.now
+        now, lac, unwritten = self._context.runtime.now, self.last_add_confirmed, False
         started = now()
         try:
             # Poll for the very next entry: a poll further ahead would miss earlier confirmations.
-            polled = (await self._poll(min(entry_id, self.last_add_confirmed + 1), timeout, parallel=parallel)).entry
+            polled = (await self._poll(lac + 1, timeout, parallel=parallel, tailing=True)).entry
             pauses.failed_polls = 0
         except ClientClosedError:
             raise
         except (NoSuchLedgerError, NoSuchEntryError):
-            pauses.failed_polls = 0  # nothing has been written yet
+            pauses.failed_polls, unwritten = 0, True
         except (BookieRequestError, LedgerRecoveryError) as error:
             pauses.failed_polls += 1
             if pauses.failed_polls > self._context.config.tailRetryLimit:
                 raise error
-        if entry_id <= self.last_add_confirmed or self.metadata.closed:
-            return polled
-        if now() - started < timeout / 2:
+        if self.last_add_confirmed > lac or self.metadata.closed:
+            pauses.reset()
+        elif now() - started < timeout / 2:
             # An immediate empty response suggests that the ledger was fenced or closed.
-            await self.refresh_metadata()
-            if not self.metadata.closed:
-                await asyncio.sleep(pauses.next())
+            if not unwritten or now() >= pauses.next_refresh:
+                pauses.next_refresh = now() + TAIL_BACKOFF.longest
+                await self.refresh_metadata()
+            if self.last_add_confirmed == lac and not self.metadata.closed:
+                await asyncio.sleep(min(pauses.next(), TAIL_UNWRITTEN_PAUSE if unwritten else math.inf))
         return polled
 
     # --- last add confirmed ---
@@ -357,8 +361,10 @@ class ReadableLedger(LedgerHandle):
         entry = await self.read_entry(entry_id)
         return LastConfirmedAndEntry(self.last_add_confirmed, entry)
 
-    async def _poll(self, entry_id: int, timeout: float, *, parallel: bool) -> LastConfirmedAndEntry:
-        poll = LongPollRead(self._reads, entry_id, self.last_add_confirmed, timeout, parallel=parallel)
+    async def _poll(
+        self, entry_id: int, timeout: float, *, parallel: bool, tailing: bool = False
+    ) -> LastConfirmedAndEntry:
+        poll = LongPollRead(self._reads, entry_id, self.last_add_confirmed, timeout, parallel=parallel, tailing=tailing)
         self._polls[poll] = None
         try:
             return await poll.run()
@@ -482,10 +488,11 @@ async def read_spans(ledger: ReadableLedger, start: int, max_count: int, max_siz
 class _TailPauses(Pauses):
     """The backoff between empty polls while tailing a ledger. Also counts consecutive failed polls."""
 
-    __slots__ = ("failed_polls",)
+    __slots__ = ("failed_polls", "next_refresh")
 
     def __init__(self) -> None:
         super().__init__(TAIL_BACKOFF)
+        self.next_refresh = -math.inf
         self.failed_polls = 0
 
     def reset(self) -> None:

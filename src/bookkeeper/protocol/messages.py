@@ -127,6 +127,8 @@ class ReadRequest(Urgency):
     master_key: bytes | None = field(default=None, repr=False)
     previous_lac: int | None = None
     timeout_ms: int | None = None
+    await_ledger: int | None = None
+    """1 lets a long poll wait for a ledger that the bookie does not have yet. Java ignores it."""
 
 
 @dataclass(slots=True)

@@ -90,6 +90,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (4, "previousLAC", "int64", _OPTIONAL),
         (5, "timeOut", "int64", _OPTIONAL),
         (100, "flag", "ReadRequest.Flag", _OPTIONAL),
+        (1000, "awaitLedger", "int64", _OPTIONAL),
     ],
     "AddRequest": [
         (1, "ledgerId", "int64", _REQUIRED),
@@ -171,6 +172,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
 _UNSET_INT64_FIELDS = {
     ("ReadRequest", "previousLAC"),
     ("ReadRequest", "timeOut"),
+    ("ReadRequest", "awaitLedger"),
     ("ReadResponse", "maxLAC"),
     ("ReadResponse", "lacUpdateTimestamp"),
 }

@@ -49,7 +49,7 @@ its exceptions into error statuses."""
 class _ConnectionReads(NamedTuple):
     queue: ReadQueue
     priority_queue: ReadQueue
-    polls: dict[LongPoll, None]
+    polls: dict[LongPoll, BookieLedger]
 
 
 class ReadPath:
@@ -84,8 +84,9 @@ class ReadPath:
         if (reads := self._connections.pop(connection, None)) is not None:
             reads.queue.close()
             reads.priority_queue.close()
-            for poll in reads.polls:
+            for poll, handle in reads.polls.items():
                 self.polls.cancel(poll)
+                self._ledgers.release(handle)
             reads.queue.release_permits(len(reads.polls))
 
     async def close(self) -> None:
@@ -112,7 +113,7 @@ class ReadPath:
                     return True
                 read, op = self._read, stats.READ_ENTRY
             case m.ReadRequest():
-                if self._register_at_once(connection, call):
+                if self._register_at_once(connection, call) or self._send_cached_to_poll(connection, call, None):
                     return True
                 read, op = partial(self._long_poll, connection), stats.READ_ENTRY_LONG_POLL_REQUEST
             case m.BatchReadRequest() if request.entry_id < 0:
@@ -275,8 +276,14 @@ class ReadPath:
         """Return the response if a long poll need not wait. Otherwise register it to respond later, and return b''."""
         request = call.request
         assert request.previous_lac is not None
+        waits = request.timeout_ms is not None and request.timeout_ms > 0
+        if waits and request.await_ledger and not (self._storage.ledger_exists(request.ledger_id) or connection.closed):
+            handle = self._ledgers.expect(request.ledger_id)
+            if self._register_poll(connection, call, handle):
+                return b""
+            self._ledgers.release(handle)
         handle = self._ledgers.find(request.ledger_id)
-        if request.timeout_ms is not None and request.timeout_ms > 0:
+        if waits:
             lac = await self._ledgers.load_lac(handle)
             handle = self._ledgers.find(request.ledger_id)  # the old handle may have been evicted meanwhile
             if max(lac, handle.lac) <= request.previous_lac:
@@ -304,7 +311,7 @@ class ReadPath:
 
         def woken(advanced_at: int | None) -> None:
             if not connection.closed:
-                del polls[poll]
+                self._ledgers.release(polls.pop(poll))
                 queue.release_permits(1)
                 if advanced_at is None or not self._send_cached_to_poll(connection, call, advanced_at):
                     read = partial(self._poll_response, advanced_at)
@@ -313,12 +320,12 @@ class ReadPath:
         timeout = min(call.request.timeout_ms, self._config.longPollMaxTimeoutMs) / 1000
         timeout = 0.001 if self._runtime.buggify("long poll ends early") else timeout
         poll = self.polls.wait(handle, call.request.previous_lac, timeout, woken)
-        polls[poll] = None
+        polls[poll] = handle
         queue.acquire_permits(1)
         return True
 
-    def _send_cached_to_poll(self, connection: Connection, call: Call[Any], advanced_at: int) -> bool:
-        """Respond to a woken poll with its next entry from the cache. Returns False if it must be queued instead."""
+    def _send_cached_to_poll(self, connection: Connection, call: Call[Any], advanced_at: int | None) -> bool:
+        """Respond to a poll with its next entry from the cache. Returns False if it must be queued instead."""
         request, started = call.request, self._runtime.now()
         if not request.flags & _PIGGYBACK or request.entry_id != LAST_ADD_CONFIRMED or connection.paused & UNWRITABLE:
             return False

@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from ...client.client import BookKeeper
-from ...client.reader import LedgerReader
+from ...client.entry import LedgerEntry
 from ...client.writer import LedgerWriter
 from ...errors import BackpressureError, BookKeeperError
 from ...metadata.walking import gather_bounded
@@ -271,6 +271,8 @@ def tail(
     ack_quorum: AckQuorumOption = None,
     protocol: ProtocolOption = None,
     as_json: JsonOption = False,
+    warm: Annotated[float, duration_option("--warm", help="Warm-up time in seconds.")] = 0.0,
+    parallel: Annotated[bool, typer.Option("--parallel", help="Poll all replicas at once.")] = False,
 ) -> None:
     """Measure the latency from append to delivery at a tailing reader."""
 
@@ -280,7 +282,9 @@ def tail(
             writer = await _create(writing, ensemble, write_quorum, ack_quorum)
             reader = await reading.open_ledger(writer.id, password=PASSWORD)
             with stoppable() as stop:
-                await _measure_tailing(runtime, writer, reader, size, rate, seconds, result, stop)
+                await _measure_tailing(
+                    runtime, writer, reader.tail(parallel=parallel), size, rate, warm, seconds, result, stop
+                )
             await reader.close()
         return report(result, as_json, stop)
 
@@ -290,9 +294,10 @@ def tail(
 async def _measure_tailing(
     runtime: Runtime,
     writer: LedgerWriter,
-    reader: LedgerReader,
+    entries: AsyncIterator[LedgerEntry],
     size: int,
     rate: int,
+    warm: float,
     seconds: float,
     result: Result,
     stop: Stop,
@@ -300,15 +305,16 @@ async def _measure_tailing(
     sent: dict[int, float] = {}
 
     async def follow() -> None:
-        async for entry in reader.tail(0):
-            result.latency.record(runtime.now() - sent.pop(entry.entry_id))
-            result.entries += 1
+        async for entry in entries:
+            if (sent_at := sent.pop(entry.entry_id)) >= started + warm:
+                result.latency.record(runtime.now() - sent_at)
+                result.entries += 1
 
     follower = asyncio.ensure_future(follow())
     started = runtime.now()
     count = 0
     try:
-        while (elapsed := runtime.now() - started) < seconds and stop.signal is None and not follower.done():
+        while (elapsed := runtime.now() - started) < warm + seconds and stop.signal is None and not follower.done():
             due = int(elapsed * rate)
             while count < due:
                 sent[count] = runtime.now()
@@ -320,4 +326,4 @@ async def _measure_tailing(
     finally:
         follower.cancel()
         await asyncio.wait([follower])
-    result.seconds = runtime.now() - started
+    result.seconds = max(0.0, runtime.now() - started - warm)

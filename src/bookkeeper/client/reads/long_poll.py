@@ -3,6 +3,10 @@
 The bookies of the ensemble are tried in turn: the next one after an empty response, an error or a speculation delay.
 With `parallel`, all are polled at once. An entry or a higher LAC ends the poll. So do empty responses, once the other
 bookies are too few to form an ack quorum.
+
+A `tailing` poll also avoids waiting on a bookie that will not learn of the next entry. Until each bookie should have a
+confirmed entry, all are polled, and asked to wait for the ledger's creation. In a striped ledger only one write set
+learns each LAC, so a poll that has to wait is extended to a member of every write set.
 """
 
 from __future__ import annotations
@@ -19,17 +23,24 @@ from ..entry import LastConfirmedAndEntry, LedgerEntry
 from ..wire.results import BOOKIE_UNAVAILABLE, CLIENT_CLOSED, DIGEST_MISMATCH, NO_SUCH_ENTRY, UNAUTHORIZED
 from .fetch import LedgerReads, SpeculationPolicy, SpeculationTimer, read_order, send
 
+STRIPED_DELAY = 0.02
+"""The seconds after which a poll is extended to every write set. On a busy ledger it has ended by then."""
+
 
 class LongPollRead:
     """A long poll that waits for the LAC to reach `entry_id`, and returns that entry too if a bookie sends it."""
 
-    def __init__(self, reads: LedgerReads, entry_id: int, lac: int, timeout: float, *, parallel: bool) -> None:
+    def __init__(
+        self, reads: LedgerReads, entry_id: int, lac: int, timeout: float, *, parallel: bool, tailing: bool = False
+    ) -> None:
         distribution = reads.distribution
         self._reads = reads
         self._entry_id = entry_id
         self._lac = lac  # the highest known
         self._timeout = timeout
-        self._parallel = parallel
+        self._further = distribution.ensemble_size - distribution.write_quorum if tailing else 0
+        self._awaits_ledger = tailing and lac < self._further
+        self._parallel = parallel or self._awaits_ledger
         self._ensemble = reads.current_metadata().last_ensemble[1]
         self._untried = iter(read_order(reads.context, self._ensemble, distribution.ensemble_set(entry_id)))
         self._coverage = distribution.ensemble_size - distribution.ack_quorum + 1
@@ -46,10 +57,17 @@ class LongPollRead:
             pass
         policy = None if self._parallel else SpeculationPolicy.for_long_polls(context.config)
         timer = SpeculationTimer(context.runtime, policy, self._try_next)
+        extension = context.runtime.call_later(STRIPED_DELAY, self._extend) if self._further else None
         try:
             return await self._result
         finally:
             timer.cancel()
+            if extension is not None:
+                extension.cancel()
+
+    def _extend(self) -> None:
+        for _ in range(self._further):
+            self._try_next()
 
     def end(self, last_entry_id: int) -> None:
         """Stop waiting, because the ledger was closed."""
@@ -66,6 +84,7 @@ class LongPollRead:
             flags=Flags.ENTRY_PIGGYBACK,
             previous_lac=self._entry_id - 1,
             timeout_ms=int(self._timeout * 1000),
+            await_ledger=1 if self._awaits_ledger else None,
         )
         context, bookie = self._reads.context, self._ensemble[index]
         read_timeout = context.bookies.read_timeout
@@ -113,8 +132,9 @@ class LongPollRead:
         self._error = first_error(self._error, code)
         if is_negative(code):
             self._negatives += 1
-            self._reads.context.placement.note_failed(bookie)
-        denied = self._parallel and self._negatives >= self._coverage
+            if not self._awaits_ledger:
+                self._reads.context.placement.note_failed(bookie)
+        denied = self._parallel and self._negatives >= self._coverage and not self._awaits_ledger
         if denied or (not self._in_flight and not self._try_next()):
             self._give_up()
 

@@ -67,7 +67,7 @@ _REQUESTS = (
         m.ReadRequest,
         "readRequest",
         (_LEDGER, _ENTRY),
-        (_KEY, ("previous_lac", "previousLAC"), ("timeout_ms", "timeOut")),
+        (_KEY, ("previous_lac", "previousLAC"), ("timeout_ms", "timeOut"), ("await_ledger", "awaitLedger")),
     ),
     _Form(
         Operation.ADD_ENTRY,
@@ -304,6 +304,7 @@ def _read_read_request(wire: Any, header: Any) -> m.ReadRequest | None:
     key = inner.masterKey
     previous_lac = inner.previousLAC
     timeout_ms = inner.timeOut
+    await_ledger = inner.awaitLedger
     priority = header.priority
     return m.ReadRequest(
         ledger_id,
@@ -312,6 +313,7 @@ def _read_read_request(wire: Any, header: Any) -> m.ReadRequest | None:
         key if key or inner.HasField("masterKey") else None,
         None if previous_lac == UNSET_INT64 else previous_lac,
         None if timeout_ms == UNSET_INT64 else timeout_ms,
+        None if await_ledger == UNSET_INT64 else await_ledger,
         txn_id=txn_id,
         priority=priority,
         version=version,

@@ -303,3 +303,28 @@ async def test_a_poll_is_not_registered_if_its_connection_closes_while_the_lac_l
         client.send(v3.encode_request(poll(7)))
         await until(lambda: bookie.stats.READ_ENTRY_LONG_POLL_REQUEST.succeeded, "the poll has been handled")
         assert (bookie.waiting_polls, bookie.service.limits.read_permits.used) == (0, 0)
+
+
+async def test_a_poll_waits_for_an_unknown_ledger_only_on_request(tmp_path: Path) -> None:
+    async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client, RawClient.to(bookie) as writer:
+        assert (await client.v3(poll(-1))).status == Status.ENOLEDGER
+        response = asyncio.ensure_future(client.v3(poll(-1, await_ledger=1, txn_id=5)))
+        await waiting(bookie, 1)
+        assert (await writer.v3(poll(-1, 10, await_ledger=1))).status == Status.ENOLEDGER
+        assert (await writer.v3(read(1, 0))).status == Status.ENOLEDGER
+        await writer.v2(add(1, 0))
+        await writer.v2(add(1, 1))
+        assert (await response).entry == entry(1, 0)
+
+
+async def test_polls_for_an_unknown_ledger_leave_nothing_behind(tmp_path: Path) -> None:
+    async with running_bookie(tmp_path) as bookie:
+        async with RawClient.to(bookie) as client:
+            await client.v3(poll(-1, 10, await_ledger=1))
+            assert not bookie.parts.ledgers._expected
+            response = asyncio.ensure_future(client.v3(poll(-1, await_ledger=1)))
+            await waiting(bookie, 1)
+            response.cancel()
+        await waiting(bookie, 0)
+        assert not bookie.parts.ledgers._expected
+        assert not bookie.storage.ledger_exists(1)
