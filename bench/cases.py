@@ -52,7 +52,7 @@ OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "engines": (str, "storage engines"),
     "segments": (count, "segments of a stream"),
     "connections": (count, "misbehaving connections"),
-    "days": (count, "age of the old streams"),
+    "days": (count, "simulated days"),
     "mb": (count, "sizes of the input, in ascending order"),
     "gb": (positive, "gigabytes of payload"),
 }
@@ -64,6 +64,16 @@ CASES = {
     "features": Case("compare.features", "striping, tailing, isolation and creates", _JAVA | {"seconds": 5.0}),
     "latency": Case("compare.latency", "append latency at fixed rates on 5,000 ledgers", _JAVA | {"seconds": 10.0}),
     "repair": Case("compare.repair", "re-replication after the loss of a bookie", _JAVA | {"ledgers": 500}),
+    "life": Case(
+        "compare.life",
+        "a bookie's CPU time from the add to the deletion",
+        {"pairs": 2, "peers": _JAVA["peers"], "baseline": None, "scale": 1.0},
+    ),
+    "steady": Case(
+        "compare.steady",
+        "mixed retention on a well-filled disk (needs root)",
+        {"pairs": 1, "peers": _JAVA["peers"], "days": 4},
+    ),
     "pulsar": Case("compare.pulsar", "a Pulsar broker on both kinds of bookie", _JAVA | {"warm": 120.0}),
     "targets": Case(
         "targets",

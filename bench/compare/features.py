@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from functools import partial
 from itertools import cycle
 
@@ -75,13 +76,39 @@ def _java_tail(run: Run, cluster: Cluster, **polls: object) -> Figures:
 
 
 def one_reader(run: Run) -> None:
+    """Both readers poll all replicas at once, and neither counts its warm-up."""
+
     def measure(cluster: Cluster) -> Figures:
         if cluster.system.java:
             return _java_tail(run, cluster, parallel=True)
         words = ("--rate", TAIL_RATE, "--seconds", run.options.seconds, "--write-quorum", 3)
-        return _quantiles(run_ours(cluster.uri, "tail", *words))
+        return _quantiles(run_ours(cluster.uri, "tail", *words, "--warm", _warm(run, cluster), "--parallel"))
 
     compare_clusters(run, "Append to one tailing reader at 1,000/s", shared_clusters(run), measure)
+
+
+async def _first_entry(uri: str, idle: float) -> Figures:
+    async with (
+        bookkeeper.connect(uri) as writing,
+        bookkeeper.connect(uri) as reading,
+        writing.create_ledger() as writer,
+        reading.open_ledger(writer.id) as reader,
+        aclosing(reader.tail()) as entries,
+    ):
+        first = asyncio.ensure_future(anext(entries))
+        await asyncio.sleep(idle)
+        began = time.perf_counter()
+        for _ in range(2):  # the second entry confirms the first
+            await writer.append(bytes(100))
+        await first
+        return {"ms": (time.perf_counter() - began) * 1000}
+
+
+def first_entry(run: Run) -> None:
+    def measure(cluster: Cluster) -> Figures:
+        return asyncio.run(_first_entry(cluster.uri, run.options.seconds))
+
+    compare_clusters(run, "First entry to a waiting reader, our client", shared_clusters(run), measure)
 
 
 def sequential_polls(run: Run) -> None:
@@ -201,6 +228,7 @@ PARTS = {
     "bytes written": bytes_written,
     "striped appends": striped_appends,
     "one tailing reader": one_reader,
+    "first entry": first_entry,
     "sequential polls": sequential_polls,
     "100 tailing readers": many_readers,
     "isolation": isolation,

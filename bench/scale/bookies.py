@@ -36,6 +36,7 @@ ACTIVE_LEDGERS, LEDGER_ENTRIES = 2000, 2500
 SETTINGS = {
     "httpServerEnabled": "true",
     "gcWaitTime": 3_500_000,
+    "gcOverreplicatedLedgerWaitTime": 0,  # or only our forced passes would also search for those ledgers
     # Compaction is unthrottled, and takes only the logs that it begins in this time.
     "compactionRateByEntries": 10**9,
     "majorCompactionMaxTimeMillis": 10_000,
@@ -99,7 +100,7 @@ async def _store_entries(shape: Shape, work: Path) -> None:
     await storage.close()
 
 
-def _measure(bookie: Bookie, operation: Callable[[], T], *, settle: bool = False) -> tuple[Cost, T]:
+def measure(bookie: Bookie, operation: Callable[[], T], *, settle: bool = False) -> tuple[Cost, T]:
     """Return the bookie's cost of an operation, and the result. `settle` includes the work that it leaves behind."""
     wait_idle = partial(meter.wait_idle, bookie.pid, cores=0.05, limit=3600)
     wait_idle()
@@ -122,11 +123,11 @@ def _reads(bookie: Bookie, shape: Shape, seconds: float) -> Iterator[tuple[str, 
                 bookie.stop()
                 bookie.start()
             driver.run(seconds if scatter else seconds / 4)
-            cost, found = _measure(bookie, partial(driver.run, seconds))
+            cost, found = measure(bookie, partial(driver.run, seconds))
         yield name, cost.figures(found["entries"], "µs") | {"reads/s": found["reads_per_s"]}
 
 
-def _collect(bookie: Bookie, *, compact: bool = False, settle: bool = True) -> Cost:
+def collect(bookie: Bookie, *, compact: bool = False, settle: bool = True) -> Cost:
     """Return the cost of a collection pass."""
 
     def one_pass() -> None:
@@ -136,10 +137,10 @@ def _collect(bookie: Bookie, *, compact: bool = False, settle: bool = True) -> C
         while "true" in http(bookie.http_port, path):
             time.sleep(pause := min(2.0, 1.5 * pause))  # few polls, because they count too
 
-    return _measure(bookie, one_pass, settle=settle)[0]
+    return measure(bookie, one_pass, settle=settle)[0]
 
 
-async def _delete(uri: str, ids: Sequence[int]) -> None:
+async def delete_ledgers(uri: str, ids: Sequence[int]) -> None:
     async with connected(uri) as driver:
         for start in range(0, len(ids), 500):
             await asyncio.gather(*map(driver.ledgers.remove, ids[start : start + 500]))
@@ -148,17 +149,17 @@ async def _delete(uri: str, ids: Sequence[int]) -> None:
 def _collection(bookie: Bookie, shape: Shape) -> Iterator[tuple[str, Figures]]:
     """Every other ledger is deleted, which leaves all logs half live; then the rest."""
     ids = range(FIRST, FIRST + shape.ledgers)
-    _collect(bookie)
-    yield "Collection pass", _collect(bookie, settle=False).figures(1, "ms")
-    asyncio.run(_delete(bookie.uri, ids[::2]))
-    yield "Deleting half of the ledgers", _collect(bookie).figures()
-    logs, cost = bookie.logs(), _collect(bookie, compact=True)
+    collect(bookie)
+    yield "Collection pass", collect(bookie, settle=False).figures(1, "ms")
+    asyncio.run(delete_ledgers(bookie.uri, ids[::2]))
+    yield "Deleting half of the ledgers", collect(bookie).figures()
+    logs, cost = bookie.logs(), collect(bookie, compact=True)
     if compacted := sum(size for path, size in logs.items() if not path.exists()):
         yield "Compaction, per GB", cost.figures(compacted / 1e9)
     bookie.stop()
     bookie.start()
-    asyncio.run(_delete(bookie.uri, ids[1::2]))
-    before, cost = sum(bookie.logs().values()), _collect(bookie)
+    asyncio.run(delete_ledgers(bookie.uri, ids[1::2]))
+    before, cost = sum(bookie.logs().values()), collect(bookie)
     if (freed := before - sum(bookie.logs().values())) > 0:
         yield "Deleting dead logs after a restart, per GB", cost.figures(freed / 1e9)
 
@@ -166,7 +167,7 @@ def _collection(bookie: Bookie, shape: Shape) -> Iterator[tuple[str, Figures]]:
 def _operations(bookie: Bookie, shape: Shape, seconds: float) -> Iterator[tuple[str, Figures]]:
     yield "Start after a clean stop", bookie.start().figures()
     http(bookie.http_port, "/metrics")
-    cost, _ = _measure(bookie, lambda: [http(bookie.http_port, "/metrics") for _ in range(SCRAPES)])
+    cost, _ = measure(bookie, lambda: [http(bookie.http_port, "/metrics") for _ in range(SCRAPES)])
     yield "Metrics scrape", cost.figures(SCRAPES, "ms")
     yield from _reads(bookie, shape, seconds)
     yield from _collection(bookie, shape)
@@ -198,7 +199,7 @@ def _appends(bookie: Bookie, seconds: float) -> Figures:
             return total
 
         append_and_flush()
-        cost, total = _measure(bookie, append_and_flush, settle=True)
+        cost, total = measure(bookie, append_and_flush, settle=True)
     return cost.figures(total, "µs")
 
 

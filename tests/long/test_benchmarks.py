@@ -1,5 +1,6 @@
 """Each benchmark runs to its end at a small size. The figures are not judged."""
 
+import os
 import shlex
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from bench.cases import CASES
 from bench.results import Results
+from tests.support.programs import unavailable
 
 from .process import ROOT, run
 
@@ -18,6 +20,8 @@ ARGUMENTS = {
     "features": JAVA,
     "latency": JAVA,
     "repair": "--pairs 1 --ledgers 20 --only '4 KB'",
+    "life": "--pairs 1 --scale 0.02 --only '1 KB'",
+    "steady": "--days 1 --only half",
     "pulsar": JAVA,
     "targets": f"{JAVA} {BASELINE} --scale 0.002",
     "cpu": f"{SHORT} {BASELINE} --only '100 B, 100'",
@@ -44,6 +48,8 @@ def test_every_benchmark_is_listed():
 @pytest.mark.long
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_benchmark(name, tmp_path):
+    if name == "steady" and os.geteuid():
+        unavailable("mounting a tmpfs needs root")
     words = [name, *shlex.split(ARGUMENTS[name]), "--directory", tmp_path]
     output = run(sys.executable, "-m", "bench", *words, cwd=tmp_path, PYTHONPATH=str(ROOT))
     assert Results.load(tmp_path / f"{name}.json").rows
