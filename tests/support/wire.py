@@ -139,6 +139,7 @@ def v3_read_requests(draw: st.DrawFn) -> m.ReadRequest:
         draw(st.none() | BYTES),
         draw(st.none() | LAC),
         draw(st.none() | LAC),
+        draw(st.none() | LAC),
         txn_id=draw(TXN_IDS),
         priority=priority,
         version=m.V3,
