@@ -95,9 +95,12 @@ def test_a_staged_ledger_created_just_after_the_collectors_check_is_deleted(monk
     play(scenario)
 
 
-def test_the_checker_lets_a_restarted_bookie_forget_only_fences_of_deleted_ledgers():
+def test_the_checker_lets_a_restarted_bookie_forget_only_unsaved_fences_of_deleted_ledgers():
     promises = BookiePromises()
     promises.fenced.update(dict.fromkeys([1, 2]))
+    promises.restarted(lambda ledger_id: ledger_id == 1)
+    assert list(promises.fenced) == [1, 2]
+    promises.fences_unsaved()
     promises.restarted(lambda ledger_id: ledger_id == 1)
     assert list(promises.fenced) == [2]
 
