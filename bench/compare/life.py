@@ -17,7 +17,7 @@ from ..results import Figures
 from ..run import Run
 from ..scale import bookies
 from ..scale.bookies import collect, delete_ledgers, measure
-from ..servers import OURS, Bookie, Cluster, java
+from ..servers import OURS, Bookie, Cluster, http, java
 
 LEDGERS, RECORD_OVERHEAD, WINDOW = 160, 40, 2000
 LOG_SHARE = 0.249
@@ -68,6 +68,11 @@ def _scrub(bookie: Bookie, entries: int) -> float:
     return seconds
 
 
+def _switch_compaction(bookie: Bookie, verb: str) -> None:
+    if not bookie.system.java:
+        http(bookie.http_port, f"/api/v1/bookie/gc/{verb}_compaction", {f"{verb}Major": True, f"{verb}Minor": True})
+
+
 def _live(cluster: Cluster, entries: int, size: int) -> Figures:
     (bookie,), count = cluster.bookies, entries * LEDGERS
 
@@ -81,7 +86,9 @@ def _live(cluster: Cluster, entries: int, size: int) -> Figures:
     seconds = {"add": cost.cpu} | ({} if cluster.system.java else {"scrub": _scrub(bookie, count)})
     collect(bookie, settle=False)
     asyncio.run(delete_ledgers(cluster.uri, ids[::2]))
-    seconds["deletion"], full = collect(bookie).cpu, _stored(bookie)
+    _switch_compaction(bookie, "suspend")  # on a well-filled disk, any pass would punch holes
+    full, seconds["deletion"] = _stored(bookie), collect(bookie).cpu
+    _switch_compaction(bookie, "resume")
     seconds["compaction"] = collect(bookie, compact=True).cpu
     left = _stored(bookie) / full
     asyncio.run(delete_ledgers(cluster.uri, ids[1::2]))
