@@ -261,7 +261,7 @@ class Stream:
         with suppress(BookKeeperError):
             stored = await Subscriptions(self.context.tree, self.paths, self.history.near)._all_stored()
             if behind := {name: at for name, at in stored.items() if at is None or at < before}:
-                kept = retained(await self.history.segments())
+                kept = retained(await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1))
                 if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
                     return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
         return []
