@@ -22,6 +22,7 @@ WITHOUT_COMMAND = {
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
+    "space-held", "space-unreclaimed",  # tests/broker/test_space.py follows the commands of each holder
     "consumer-past-end",  # names Kafka's tool
 }  # fmt: skip
 
