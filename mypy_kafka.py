@@ -1,4 +1,4 @@
-"""A mypy plugin that gives each name in `bookkeeper.broker.wire` the type of the Kafka struct with that name.
+"""A mypy plugin that gives each name in `bookkeeper.broker.encoding.wire` the type of the Kafka struct with that name.
 
 It reads the message definitions that the broker decodes with, so no layout is declared twice. It does not import
 `bookkeeper`, because mypy must also run on a package that fails to import.
@@ -73,7 +73,7 @@ def _analyze(name: str, context: AnalyzeTypeContext) -> Type:
 class KafkaPlugin(Plugin):
     def get_type_analyze_hook(self, fullname: str) -> Callable[[AnalyzeTypeContext], Type] | None:
         module, _, name = fullname.rpartition(".")
-        return partial(_analyze, name) if module == "bookkeeper.broker.wire" else None
+        return partial(_analyze, name) if module == "bookkeeper.broker.encoding.wire" else None
 
 
 def plugin(_version: str) -> type[Plugin]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ast
-import subprocess
-import sys
 from collections import defaultdict
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -12,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
-from bookkeeper.streams import internal
 
 ROOT = Path(__file__).parent.parent / "src" / "bookkeeper"
 
@@ -36,20 +33,20 @@ LAYERS: dict[str, int] = {
     "client": 3,
     "web": 3,
     "autorecovery": 4,
-    "doctor": 4,
     "settings": 4,
     "streams": 4,
-    "administration": 5,
+    "doctor": 5,
     "peers": 5,
     "processes": 5,
     "spark": 5,
-    "admin": 6,
-    "sync": 6,
-    "console": 7,
-    "node": 7,
-    "broker": 7,
-    "testing": 8,
-    "cli": 8,
+    "administration": 6,
+    "http_api": 7,
+    "sync": 7,
+    "console": 8,
+    "node": 8,
+    "broker": 8,
+    "testing": 9,
+    "cli": 9,
 }
 """A package imports only from lower layers. The packages of layer 0 may also import each other."""
 
@@ -86,7 +83,7 @@ PRIVATE_USES_ALLOWED = {
     # The blocking reader takes buffered records on the caller's thread, without a round trip to the event loop.
     "sync/streams.py": "_closes _continues _cursor _iteration_ended _ready _right _stop_prefetching _wait_for",
     # Streams need operations that the ledger client does not offer to applications.
-    "streams/ledgers.py": "_check_open _create_writer _metadata",
+    "streams/segments/ledgers.py": "_check_open _create_writer _metadata",
     "streams/reading/lost.py": "_context _digest",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
@@ -196,41 +193,6 @@ def test_imports_go_down_the_layers(modules):
     assert not upward, "\n".join(upward)
 
 
-STREAMS_INTERFACE = ("bookkeeper", "streams", "internal")
-
-
-def test_other_packages_import_one_module_of_streams(modules):
-    """The simulator inspects and patches internals, and `__init__` lists the public names."""
-    found = [
-        f"{module.path}:{line} imports {'.'.join(name)}"
-        for module in modules
-        if module.top not in ("streams", "simulation", "__init__")
-        for line, name in module.imports
-        if name[:2] == STREAMS_INTERFACE[:2] and name[:-1] != STREAMS_INTERFACE
-    ]
-    assert not found, "import from `bookkeeper` or `streams.internal`:\n" + "\n".join(found)
-
-
-def test_the_streams_interface_exports_exactly_what_is_used(modules):
-    declared = {
-        alias.asname or alias.name: (node.module, alias.name)
-        for node in ast.walk(ast.parse((ROOT / "streams/internal.py").read_text()))
-        if isinstance(node, ast.ImportFrom) and node.level
-        for alias in node.names
-    }
-    loaded = {name: (home, internal._ORIGINAL_NAMES.get(name, name)) for name, home in internal._HOMES.items()}
-    assert loaded == declared, "`_EXPORTS` must list the imports above it"
-    used = {name[-1] for module in modules for _, name in module.imports if name[:-1] == STREAMS_INTERFACE}
-    assert used == set(declared), "export each name that is imported, and remove the others"
-
-
-def test_the_streams_interface_loads_only_what_is_asked_for():
-    program = "import sys; from bookkeeper.streams.internal import DLSN; print(*sys.modules)"
-    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert "bookkeeper.streams.dlsn" in loaded
-    assert not {"bookkeeper.streams.stream", "pyarrow", "numpy"} & set(loaded)
-
-
 def foreign_private_uses(modules):
     """Yield (path, line, name) for each use of a private name of another package.
 
@@ -296,8 +258,6 @@ def test_there_are_no_import_cycles(modules):
                 if module.name[:depth] != target[:depth]:
                     graph[".".join(module.name[:depth])].add(".".join(target[:depth]))
                     break
-    # Topics are built on a `Namespace`, whose properties import and return their API on first use.
-    graph["bookkeeper.streams.namespace"].discard("bookkeeper.streams.topics")
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as cycle:
@@ -336,7 +296,7 @@ def test_no_data_is_run_as_code(modules):
     assert use.endswith("imports pickle")
 
 
-FRONT_ENDS = ("cli/", "admin/api/", "console/")
+FRONT_ENDS = ("cli/", "http_api/api/", "console/")
 USERS_OF_THE_DRIVER = ("cli/session.py", "cli/shell/offline/")
 """The first opens a command's connection. The offline tools work on the files of a stopped bookie."""
 METADATA_WITHOUT_A_DRIVER = {

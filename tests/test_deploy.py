@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from bookkeeper.bookie.node.identity import registration
+from bookkeeper.bookie.host.identity import registration
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.scrape import metrics_endpoint
 from bookkeeper.doctor.checks.bookies import unauthenticated_http

@@ -108,7 +108,7 @@ if TYPE_CHECKING:
     from .spark.errors import StreamLossError as StreamLossError
     from .streams.archive import ArchiveError as ArchiveError
     from .streams.compaction.compactor import Compacted as Compacted
-    from .streams.compaction_policy import CompactionPolicy as CompactionPolicy, MergingPolicy as MergingPolicy
+    from .streams.policies.compaction import CompactionPolicy as CompactionPolicy, MergingPolicy as MergingPolicy
     from .streams.errors import (
         CorruptEntryError as CorruptEntryError,
         EndOfStreamError as EndOfStreamError,
@@ -128,12 +128,13 @@ if TYPE_CHECKING:
     )
     from .streams.formats.codec import Compression as Compression
     from .streams.formats.keyed import Codec as Codec, KeyedRecord as KeyedRecord
-    from .streams.ledgers import Replication as Replication
+    from .streams.segments.ledgers import Replication as Replication
     from .streams.maintenance import Maintained as Maintained
-    from .streams.namespace import Namespace as Namespace, Position as Position, StreamInfo as StreamInfo
+    from .streams.namespace import Namespace as Namespace
+    from .streams.operations import Position as Position, StreamInfo as StreamInfo
     from .streams.opening import open_namespace as open_namespace
-    from .streams.orphans import Orphans as Orphans
-    from .streams.policy import Visibility as Visibility, WritePolicy as WritePolicy
+    from .streams.segments.orphans import Orphans as Orphans
+    from .streams.policies.writing import Visibility as Visibility, WritePolicy as WritePolicy
     from .streams.publishing.collecting import Collected as Collected
     from .streams.publishing.drafts import SegmentDraft as SegmentDraft
     from .streams.publishing.marker import PublishKey as PublishKey
@@ -173,7 +174,7 @@ if TYPE_CHECKING:
         TopicAdmin as TopicAdmin,
         TopicInfo as TopicInfo,
     )
-    from .streams.writer import StreamWriter as StreamWriter
+    from .streams.writing.writer import StreamWriter as StreamWriter
     from .types import (
         BookieId as BookieId,
         DigestType as DigestType,
@@ -200,7 +201,7 @@ _LAZY = {
     "spark.errors": "ExportError JobError OptionError StreamLossError",
     "streams.archive": "ArchiveError",
     "streams.compaction.compactor": "Compacted",
-    "streams.compaction_policy": "CompactionPolicy MergingPolicy",
+    "streams.policies.compaction": "CompactionPolicy MergingPolicy",
     "streams.errors": (
         "CorruptEntryError EndOfStreamError EpochConflictError IdleReaderError RecordTooLargeError SchemaError "
         "SegmentFormatError SegmentLimitError StagingLostError StalePositionError StreamClosedError StreamEmptyError "
@@ -208,12 +209,13 @@ _LAZY = {
     ),
     "streams.formats.codec": "Compression",
     "streams.formats.keyed": "Codec KeyedRecord",
-    "streams.ledgers": "Replication",
+    "streams.segments.ledgers": "Replication",
     "streams.maintenance": "Maintained",
-    "streams.namespace": "Namespace Position StreamInfo",
+    "streams.namespace": "Namespace",
+    "streams.operations": "Position StreamInfo",
     "streams.opening": "open_namespace",
-    "streams.orphans": "Orphans",
-    "streams.policy": "Visibility WritePolicy",
+    "streams.segments.orphans": "Orphans",
+    "streams.policies.writing": "Visibility WritePolicy",
     "streams.publishing.collecting": "Collected",
     "streams.publishing.drafts": "SegmentDraft",
     "streams.publishing.marker": "PublishKey",
@@ -238,7 +240,7 @@ _LAZY = {
     ),
     "streams.topics.group_admin": "GroupAdmin GroupInfo GroupSummary",
     "streams.topics.topic_admin": "PartitionInfo TopicAdmin TopicInfo",
-    "streams.writer": "StreamWriter",
+    "streams.writing.writer": "StreamWriter",
     "types": "BookieId DigestType LedgerState WriteFlag",
     "version": "__version__",
 }

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
-from bookkeeper.broker.producers import ProducerTable
+from bookkeeper.broker.partitions.producers import ProducerTable
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
@@ -24,11 +24,11 @@ from bookkeeper.streams.formats.members import Member
 from bookkeeper.streams.formats.records import CONTROL, CONTROL_PAYLOAD, encode_record, encode_records
 from bookkeeper.streams.formats.segment import PRODUCER_STATE, TIME_CONFIRMED, SegmentMetadata, Survivors
 from bookkeeper.streams.formats.stored import StoredRecords
-from bookkeeper.streams.ledgers import DIGEST, MARK
-from bookkeeper.streams.merge_choice import joined
 from bookkeeper.streams.names.paths import encode_number
 from bookkeeper.streams.publishing.drafts import UNSTAMPED
+from bookkeeper.streams.retention.merge_choice import joined
 from bookkeeper.streams.retention.paging import create_page
+from bookkeeper.streams.segments.ledgers import DIGEST, MARK
 from bookkeeper.streams.stream import Stream
 from bookkeeper.types import LedgerState
 

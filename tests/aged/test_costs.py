@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from bookkeeper import Namespace
-from bookkeeper.broker.messages import VERSIONS
+from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.cli.reference import all_commands
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from tests.support.scale import scaled

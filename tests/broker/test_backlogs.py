@@ -11,7 +11,7 @@ import confluent_kafka as ck
 import pytest
 
 import bookkeeper
-from bookkeeper.broker.batches import compress
+from bookkeeper.broker.encoding.batches import compress
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch, encode_records
 from bookkeeper.streams.compaction.compactor import Compactor

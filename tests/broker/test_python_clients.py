@@ -12,8 +12,8 @@ import pytest
 from confluent_kafka import admin as ck_admin
 
 import bookkeeper.sync
-from bookkeeper.broker.appender import Appender
 from bookkeeper.broker.errors import Code, KafkaError
+from bookkeeper.broker.partitions.appender import Appender
 from tests.support.waiting import wait_until
 
 NOW = int(time.time() * 1000)

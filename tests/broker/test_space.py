@@ -10,10 +10,10 @@ import pytest
 
 import bookkeeper.sync
 from bookkeeper import EARLIEST
-from bookkeeper.administration.diagnosis import holders, space
+from bookkeeper.doctor.namespaces import holders, space
 from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.metadata.bookie_records import DiskReport
-from bookkeeper.streams.internal import Usage
+from bookkeeper.streams.topics.usage import Usage
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.small_disks import NOTICING, full_disks
 from tests.support.waiting import wait_until

@@ -3,7 +3,7 @@
 import os
 from unittest import mock
 
-from bookkeeper.bookie.node.generations import Generations
+from bookkeeper.bookie.host.generations import Generations
 
 VARIABLE = "CHAOS_REVERT"
 

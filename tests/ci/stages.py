@@ -26,7 +26,7 @@ QUICK = (
     "tests/test_links.py",
     "tests/test_references.py",
     "tests/test_state_tables.py",
-    "tests/unit/admin/test_http.py",
+    "tests/unit/http_api/test_http.py",
     "tests/unit/autorecovery/",
     "tests/unit/bookie/journal/",
     "tests/unit/bookie/server/",

@@ -74,7 +74,7 @@ def test_the_quick_stage_reaches_every_package():
         "administration": "tests/simulation/test_admin.py",
         "processes": "tests/unit/cli/test_instances.py",
         "settings": "tests/unit/cli/test_shell.py",
-        "web": "tests/unit/admin/test_http.py",
+        "web": "tests/unit/http_api/test_http.py",
     }
     assert set(elsewhere.values()) <= set(QUICK)
     assert packages - named - set(elsewhere) == {"testing"}  # tests/broker runs on it

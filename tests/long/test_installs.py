@@ -25,7 +25,7 @@ NO_COMPILER = {"CC": "/nonexistent/cc"}
 TEST_TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "prometheus-client")
 LIBRARY_TESTS = (
     "tests/conformance/test_ledgers.py",
-    "tests/unit/admin/test_http.py",
+    "tests/unit/http_api/test_http.py",
     "tests/unit/runtime/test_rocks.py",
     "tests/unit/cli/test_app.py",
     "tests/unit/cli/test_bad_input.py",

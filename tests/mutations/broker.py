@@ -1,9 +1,13 @@
 """Mutations of the Kafka-protocol broker."""
 
-from bookkeeper.broker import appender, cluster, coordinator, epochs, partition, producers, retries
+from bookkeeper.broker.apis import retries
+from bookkeeper.broker.cluster import epochs
+from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
-from bookkeeper.streams.ledgers import StreamLedgers
+from bookkeeper.broker.groups import coordinator
+from bookkeeper.broker.partitions import appender, partition, producers
 from bookkeeper.streams.producer_state import StoredProducers
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 
 from .registry import mutation, returning
 from .searches import Seeds

@@ -9,7 +9,7 @@ from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.gaps import GapFinder
 from bookkeeper.autorecovery.repair import Repair
 from bookkeeper.bookie.disk_failures import DiskFailures
-from bookkeeper.bookie.node import failures, substitutes
+from bookkeeper.bookie.host import failures, substitutes
 from bookkeeper.bookie.repair.former_disks import FormerDisk
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
@@ -21,8 +21,8 @@ from bookkeeper.simulation.faults.machines import SKEW_MACHINE
 from bookkeeper.simulation.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.segment_list import numbered
-from bookkeeper.streams.sender import Sender
 from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.writing.sender import Sender
 
 from .registry import mutation
 from .searches import Seeds

@@ -11,10 +11,10 @@ import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.bookie import ledgers as bookie_ledgers
+from bookkeeper.bookie.host import disks as bookie_disks
 from bookkeeper.bookie.journal import retention
 from bookkeeper.bookie.journal.capacity import Capacity
 from bookkeeper.bookie.journal.last_mark import LogMark
-from bookkeeper.bookie.node import disks as bookie_disks
 from bookkeeper.bookie.server import journaled as bookie_journaled
 from bookkeeper.bookie.server.limits import Limits
 from bookkeeper.bookie.server.read_queue import ReadQueue

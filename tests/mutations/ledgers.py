@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie.checkpoint import Checkpointer
+from bookkeeper.bookie.host.mode import BookieState
 from bookkeeper.bookie.journal import journal as bookie_journal
 from bookkeeper.bookie.journal import scan as journal_scan
 from bookkeeper.bookie.journal.apply import RecordApplier
@@ -18,7 +19,6 @@ from bookkeeper.bookie.journal.journals import Journals
 from bookkeeper.bookie.journal.last_mark import LogMark
 from bookkeeper.bookie.journal.retention import Retention
 from bookkeeper.bookie.ledgers import BookieLedger, LedgerTable
-from bookkeeper.bookie.node.mode import BookieState
 from bookkeeper.bookie.server import adds as bookie_adds
 from bookkeeper.bookie.server import error_status as status
 from bookkeeper.bookie.server import reads

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from bookkeeper.streams import merge_choice
 from bookkeeper.streams.compaction import merging
 from bookkeeper.streams.formats.blocks import Block
 from bookkeeper.streams.formats.segment import SegmentMetadata
+from bookkeeper.streams.retention import merge_choice
 
 from .registry import mutation
 from .searches import Seeds

@@ -18,7 +18,7 @@ from bookkeeper.streams.publishing.collecting import Collector
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import Decision, Marker, PublishKey
 from bookkeeper.streams.publishing.staging import PART, Run, RunState
-from bookkeeper.streams.writer import StreamWriter
+from bookkeeper.streams.writing.writer import StreamWriter
 
 from .registry import mutation
 from .searches import Seeds

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.metadata.tree import Write
-from bookkeeper.streams import abandoned, named_segments
+from bookkeeper.streams import named_segments
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.names.lock import LogLock
@@ -21,7 +21,8 @@ from bookkeeper.streams.publishing.publisher import Publisher
 from bookkeeper.streams.publishing.staging import sink_path
 from bookkeeper.streams.reading import scan, segment_list
 from bookkeeper.streams.retention import truncation
-from bookkeeper.streams.sender import Sender
+from bookkeeper.streams.segments import abandoned
+from bookkeeper.streams.writing.sender import Sender
 
 from .registry import mutation, returning
 from .searches import Seeds

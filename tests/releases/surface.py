@@ -161,9 +161,8 @@ def settings():
 
 
 def routes():
-    if exists("bookkeeper.admin.service"):
-        from bookkeeper.admin.service import _api
-
+    for module in filter(exists, ("bookkeeper.admin.service", "bookkeeper.http_api.service")):
+        _api = importlib.import_module(module)._api
         config = bookkeeper.config.ServerConfiguration.from_mapping({"metadataServiceUri": "memory://surface"})
         for process, bookie in (("bookie", MagicMock()), ("autorecovery", None)):
             yield from (

@@ -5,14 +5,15 @@ from collections import Counter
 
 import pytest
 
-from bookkeeper.broker import appender, retries
+from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
-from bookkeeper.broker.partition import Partition
+from bookkeeper.broker.partitions import appender
+from bookkeeper.broker.partitions.partition import Partition
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
 from bookkeeper.streams.formats.producers import ProducerState
-from bookkeeper.streams.segment_writer import SegmentWriter
+from bookkeeper.streams.writing.segment_writer import SegmentWriter
 from tests.support.scale import scaled
 
 OPTIONS = Options("broker")

@@ -13,11 +13,11 @@ from bookkeeper.metadata.api import ANY
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.clock import ClusterClock
-from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.names.namespaces import NamespaceSettings
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from tests.mutations.registry import mutated
 from tests.support.interleaving import before

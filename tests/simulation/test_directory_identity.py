@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
-from bookkeeper.bookie.node import generations
-from bookkeeper.bookie.node.exit_code import ExitCode
+from bookkeeper.bookie.host import generations
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.errors import InvalidCookieError
 from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation

@@ -6,7 +6,7 @@ import errno
 import pytest
 
 from bookkeeper.bookie.disk_failures import MAX_RESTARTS
-from bookkeeper.bookie.node.exit_code import ExitCode
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.simulation.faults.data_loss import FAIL_DISK

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
-from bookkeeper.bookie.node.exit_code import ExitCode
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.repair import protection
 from bookkeeper.bookie.repair.protection import protect
 from bookkeeper.bookie.repair.refill import Refill

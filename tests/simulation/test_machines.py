@@ -21,7 +21,7 @@ from bookkeeper.errors import NotEnoughBookiesError
 from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
 from bookkeeper.simulation.workloads.combined.drains import read_only
 from bookkeeper.simulation.workloads.simulation import SHORT_TIMEOUTS
-from bookkeeper.streams.ledgers import Replication, StreamLedgers
+from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
 
 from .healing import Healer, bad_copies, close, closed_ledgers, healers, names_in
 from .scenario import Scenario

@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper.autorecovery.rebalancing.inventory import read_bookies
 from bookkeeper.bookie.disk_failures import MAX_RESTARTS
-from bookkeeper.bookie.node.exit_code import ExitCode
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.bookie_records import BookieRecords

@@ -14,7 +14,7 @@ from bookkeeper.simulation.workloads.presets.base import Preset
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.workloads.streams.base import PATH, CrashableLedgers, namespace_of
 from bookkeeper.streams.errors import StagingLostError
-from bookkeeper.streams.ledgers import StreamLedgers
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 
 from .healing import bad_copies, close, healers
 from .scenario import play

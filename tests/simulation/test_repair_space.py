@@ -55,7 +55,7 @@ class Disks:
 
 @pytest.fixture
 def disks(monkeypatch):
-    monkeypatch.setattr("bookkeeper.bookie.node.disks.entry_log_bytes", lambda _: 1000)
+    monkeypatch.setattr("bookkeeper.bookie.host.disks.entry_log_bytes", lambda _: 1000)
     monkeypatch.setattr("bookkeeper.bookie.storage.reserve.Reserve.require", lambda *_: None)
     monkeypatch.setattr("bookkeeper.bookie.storage.reserve.Reserve.leave_for_index", lambda *_: None)
     return Disks(monkeypatch)

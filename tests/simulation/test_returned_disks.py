@@ -7,7 +7,7 @@ from posixpath import dirname
 
 import pytest
 
-from bookkeeper.bookie.node.substitutes import stem
+from bookkeeper.bookie.host.substitutes import stem
 from bookkeeper.bookie.offline import contents, relocation
 from bookkeeper.bookie.offline.salvage import salvage
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from bookkeeper import LockError, NotOwnerError, StreamClosedError, Visibility, WritePolicy
-from bookkeeper.administration.diagnosis import streams as doctor
+from bookkeeper.doctor.namespaces import streams as doctor
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.simulation.world.cluster import STORE

@@ -12,7 +12,7 @@ from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import PATH, namespace_of
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from tests.simulation.scenario import Scenario, play
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=40)

@@ -11,7 +11,7 @@ from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.writers import expire_session, fence, records_of
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.errors import TransmitError
-from bookkeeper.streams.sender import Sender
+from bookkeeper.streams.writing.sender import Sender
 from tests.simulation.scenario import BOOKIES, play
 from tests.support.scale import scaled
 

@@ -15,28 +15,28 @@ YEAR_MS = 366 * 24 * 3600 * 1000
 MACHINES = ("w", "r", *BOOKIES)
 
 READERS = {
-    "admin/metrics/cluster.py": "the ages of the oldest repair mark and the newest backup, for alerts",
-    "bookie/node/disk_report.py": "the time of a disk report, for display",
+    "http_api/metrics/cluster.py": "the ages of the oldest repair mark and the newest backup, for alerts",
+    "bookie/host/disk_report.py": "the time of a disk report, for display",
     "bookie/repair/substitution.py": "the age of a running peer's report that it waits; one that waits is not running",
     "streams/space.py": "which bytes count as expired or held, for display",
     "console/cluster.py": "the age of a scan, for display",
     "console/records.py": "turns an age that the user typed into a time",
     "console/monitor.py": "the time axis of charts",
-    "admin/metrics/page.py": "when the process began, for display",
+    "http_api/metrics/page.py": "when the process began, for display",
     "autorecovery/auditor.py": "when another auditor checked all ledgers; delays a check by one interval at most",
     "autorecovery/priority.py": "tells one audit's repair order from another's",
     "autorecovery/restarts.py": "compared with a stop or a mark; holds repair for one grace period or delay at most",
     "bookie/shutdown.py": "the time of a clean stop, for `autorecovery/restarts.py`",
     "bookie/journal/journal.py": "the name of a bookie's first journal file; later ones count on",
-    "bookie/node/mode.py": "which of its own status files a bookie wrote last",
+    "bookie/host/mode.py": "which of its own status files a bookie wrote last",
     "bookie/storage/gc/schedule.py": "when this bookie last compacted, so that a restart keeps the schedule",
     "bookie/storage/gc/policy.py": "when the last compaction of an index was, for display",
     "bookie/storage/gc/collector.py": "when the last compaction was, for display; whether `compactionHours` apply",
     "bookie/server/long_poll.py": "when the LAC advanced, in a response; our client ignores it",
     "autorecovery/rebalancing/rebalancer.py": "the time of a progress report, for display",
-    "broker/cluster.py": "a lower bound of producer ids after a restore; a stored counter bounds them too",
+    "broker/cluster/membership.py": "a lower bound of producer ids after a restore; a stored counter bounds them too",
     "broker/metrics.py": "when the process began, for display",
-    "broker/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
+    "broker/apis/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
     "administration/low_level.py": "when checks of the auditor count as long ago, because an operator says so",
     "client/client.py": "a ledger's time of creation, for display",
     "doctor/inspection.py": "how long a ledger has been open or marked, and the age of a backup, for display",
@@ -54,19 +54,19 @@ READERS = {
     "metadata/sqlite_file.py": "how long notifications are kept, in a file of one machine",
     "metadata/zookeeper/repair/underreplication.py": "when a ledger was marked, for display",
     "streams/stream.py": "when a recovered segment was completed",
-    "spark/writing/appending.py": "as `streams/writer.py`",
+    "spark/writing/appending.py": "as `streams/writing/writer.py`",
     "spark/jobs/offloading.py": "how old a segment is; one that is offloaded too early is there twice",
     "client/clocks.py": "compared with the machines' clocks, whose majority decides what has expired",
     "bookie/server/reads.py": "reported to clients as one of several opinions",
-    "streams/publishing/publisher.py": "as `streams/writer.py`",
+    "streams/publishing/publisher.py": "as `streams/writing/writer.py`",
     "streams/publishing/staged.py": "a run's heartbeat, only if its caller passes no cluster clock",
     "streams/reading/history.py": "whether a reader's start time lies in the past",
-    "streams/ledgers.py": "handed to `streams/intents.py`",
-    "streams/intents.py": "when an intent was stored, for `doctor`",
-    "administration/diagnosis/orphans.py": "the age of an intent, for display",
-    "administration/diagnosis/topics.py": "compared with the time of a compaction, for a note of `doctor`",
-    "streams/sender.py": "when a segment was completed",
-    "streams/writer.py": "when a segment was completed, for display; a txid where none is given, never a lower one",
+    "streams/segments/ledgers.py": "handed to `streams/segments/intents.py`",
+    "streams/segments/intents.py": "when an intent was stored, for `doctor`",
+    "doctor/namespaces/orphans.py": "the age of an intent, for display",
+    "doctor/namespaces/topics.py": "compared with the time of a compaction, for a note of `doctor`",
+    "streams/writing/sender.py": "when a segment was completed",
+    "streams/writing/writer.py": "when a segment was completed, for display; a default txid, never a lower one",
 }
 """The modules that read the wall clock, each with its reason."""
 
@@ -99,4 +99,4 @@ def test_only_these_modules_ask_for_the_time_of_day() -> None:
         if path.relative_to(package).parts[0] not in ("runtime", "simulation")
         and re.search(r"\.wall_ms\b(?!:)", path.read_text())
     }
-    assert found - {"bookie/node/status_file.py"} == set(READERS)
+    assert found - {"bookie/host/status_file.py"} == set(READERS)

@@ -35,7 +35,7 @@ from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.writer import StreamWriter
+from bookkeeper.streams.writing.writer import StreamWriter
 
 SINKS = ("copied", "counted")
 KEYS = 7

@@ -17,7 +17,7 @@ from bookkeeper.spark.errors import ArchiveError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.retention.policies import StreamPolicy
 
 from .support import LiveCluster, spark_command

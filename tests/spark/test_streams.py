@@ -24,7 +24,7 @@ import bookkeeper.sync
 from bookkeeper import Codec, CompactionPolicy, StreamPolicy
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.opening import open_namespace
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from tests.support.waiting import wait_until
 
 from .support import LiveCluster

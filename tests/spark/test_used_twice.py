@@ -13,7 +13,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 import bookkeeper.spark
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 
 from .support import LiveCluster
 from .test_streams import Streams, numbers

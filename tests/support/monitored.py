@@ -11,14 +11,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import bookkeeper
-from bookkeeper.admin.metrics import store
-from bookkeeper.admin.service import serving
 from bookkeeper.autorecovery.daemon import run_autorecovery
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console import monitor
 from bookkeeper.console.service import ConsoleOptions, serve_console
 from bookkeeper.errors import ServiceUnavailable
+from bookkeeper.http_api.metrics import store
+from bookkeeper.http_api.service import serving
 from bookkeeper.metadata.memory import StoreFaults
 from bookkeeper.runtime import DiskUsage, TaskScope
 from bookkeeper.runtime.ports import free_port

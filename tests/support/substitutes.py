@@ -1,6 +1,6 @@
 """Sets up substitutes that no peer can refill, as after a second loss or under an earlier release."""
 
-from bookkeeper.bookie.node import substitutes
+from bookkeeper.bookie.host import substitutes
 from bookkeeper.bookie.repair.substitution import SubstitutionCheck
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import bookkeeper
 from bookkeeper import promises
-from bookkeeper.bookie.node.validate import validate, warn
+from bookkeeper.bookie.host.validate import validate, warn
 from bookkeeper.config import ClientConfiguration, ServerConfiguration, Settings
 
 ROOT = Path(bookkeeper.__file__).parent
@@ -58,7 +58,7 @@ def test_every_setting_of_a_bookie_is_read_or_is_said_to_do_nothing(key: str, re
     if key not in NOT_LIVE:
         assert key in read, f"{key} does nothing: make it live, or put it into a list of bookkeeper.promises"
     elif key in promises.WITHOUT_EFFECT:
-        assert not set(read.get(key, ())) - {"bookie/node/validate.py"}, f"{key} is live: take it off the list"
+        assert not set(read.get(key, ())) - {"bookie/host/validate.py"}, f"{key} is live: take it off the list"
 
 
 @pytest.mark.parametrize("key", ClientConfiguration.model_fields)

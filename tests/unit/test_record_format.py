@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from bookkeeper.bookie.node import labels
-from bookkeeper.bookie.node.generations import Generations
+from bookkeeper.bookie.host import labels
+from bookkeeper.bookie.host.generations import Generations
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark
-from bookkeeper.broker.cluster import ProducerIds
+from bookkeeper.broker.cluster.membership import ProducerIds
 from bookkeeper.errors import CorruptMetadata, StreamMetadataError
 from bookkeeper.metadata.bookie_records import BookieRecords, Generation, cluster_directory
 from bookkeeper.metadata.restores import RestoreRecords

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from bookkeeper.bookie.node import disk_report, health, labels
-from bookkeeper.bookie.node.directories import Directories
-from bookkeeper.bookie.node.generations import Generations
+from bookkeeper.bookie.host import disk_report, health, labels
+from bookkeeper.bookie.host.directories import Directories
+from bookkeeper.bookie.host.generations import Generations
 from bookkeeper.bookie.repair.former_disks import record_replacement
 from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
-from bookkeeper.broker.cluster import ProducerIds
+from bookkeeper.broker.cluster.membership import ProducerIds
 from bookkeeper.metadata import backup_status, lost_entries, orphan_counts, rebalance_status
 from bookkeeper.metadata.bookie_records import BookieRecords, DiskReport, MachineRecord, Witness, cluster_directory
 from bookkeeper.metadata.drivers import open_driver
@@ -24,11 +24,11 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
-from bookkeeper.streams.intents import Intent
 from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
 from bookkeeper.streams.names.paths import LogPaths
 from bookkeeper.streams.publishing import marker, staging
 from bookkeeper.streams.retention import mark, offloaded
+from bookkeeper.streams.segments.intents import Intent
 from bookkeeper.streams.topics import acls, credentials, members, tables, topic
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster

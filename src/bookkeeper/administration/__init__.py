@@ -11,7 +11,7 @@ from .backup.files import BackupInfo, verify_backup
 from .backup.operations import RestorePlan, RestoreResult, ResumeGcPlan
 from .bookies import Assignment, BookieAddress, BookieState, BookieStatus, SettingsResult
 from .cluster import ClusterIdentity, ClusterStatus
-from .diagnosis.operations import Diagnosis
+from .diagnosing import Diagnosis
 from .ledgers import DeletionPlan, EntryDiagnosis, ListedLedger
 from .losses import LossPlan
 from .progress import Progress

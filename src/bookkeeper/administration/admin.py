@@ -24,7 +24,7 @@ from .backup.operations import Backups
 from .bookies import Bookies
 from .cluster import Cluster
 from .context import AdminContext
-from .diagnosis.operations import Diagnostics
+from .diagnosing import Diagnostics
 from .ledgers import Ledgers
 from .losses import Losses
 from .low_level import LowLevel

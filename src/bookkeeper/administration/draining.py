@@ -18,9 +18,13 @@ from ..client.client import BookKeeper
 from ..errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import gather_bounded
-from ..streams.internal import NEWEST, RECOVERED_AT_ONCE, Stream, is_marked, read_intents, replaceable_read_only
+from ..streams.maintenance import RECOVERED_AT_ONCE
+from ..streams.names.discovery import find_namespaces
+from ..streams.names.windows import NEWEST
+from ..streams.segments.ledgers import is_marked, replaceable_read_only
+from ..streams.segments.orphans import read_intents
+from ..streams.stream import Stream
 from ..types import BookieId
-from .backup.namespaces import find_namespaces
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 
-from ..bookie.node.health import Health, read_health
-from ..bookie.node.substitutes import stored_cookie
+from ..bookie.host.health import Health, read_health
+from ..bookie.host.substitutes import stored_cookie
 from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
 from ..client.wire.results import DATA_UNKNOWN, EXPLICIT_NEGATIVES, OK, READ, result_code

@@ -40,24 +40,24 @@ from ..types import BookieId
 from ..version import __version__
 from .disk_failures import MAX_RESTARTS, DiskFailures, ledgers_in
 from .file_names import current
+from .host import dirty, fence_marker, inodes, substitutes
+from .host.cookies import Stamp, check_cookies
+from .host.directories import Directories
+from .host.disk_report import publish_reports
+from .host.exit_code import ExitCode
+from .host.failures import DirectoryError
+from .host.health import LISTED_LEDGERS, Health
+from .host.identity import AddressLookupError, Identity, identify, registration
+from .host.machine import file_systems, keep_machine_recorded
+from .host.mode import BookieState
+from .host.mounts import check_mounts
+from .host.substitutes import Substitutes
+from .host.validate import check_user, validate, warn
 from .journal.apply import RecordApplier
 from .journal.journals import Journals
 from .journal.replay import Damage
 from .life import ENDS, SERVES, Life, Phase
 from .live_settings import LiveSettings
-from .node import dirty, fence_marker, inodes, substitutes
-from .node.cookies import Stamp, check_cookies
-from .node.directories import Directories
-from .node.disk_report import publish_reports
-from .node.exit_code import ExitCode
-from .node.failures import DirectoryError
-from .node.health import LISTED_LEDGERS, Health
-from .node.identity import AddressLookupError, Identity, identify, registration
-from .node.machine import file_systems, keep_machine_recorded
-from .node.mode import BookieState
-from .node.mounts import check_mounts
-from .node.substitutes import Substitutes
-from .node.validate import check_user, validate, warn
 from .parts import Parts, build
 from .reclaim import SpaceReclaimer
 from .reconfiguration import follow_settings

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from ..config import ServerConfiguration
 from ..runtime import Runtime
 from .file_names import current
-from .node import stalls
-from .node.directories import Directories
-from .node.failures import DirectoryError, find_failed, is_disk_error
+from .host import stalls
+from .host.directories import Directories
+from .host.failures import DirectoryError, find_failed, is_disk_error
 from .parts import Parts
 from .repair.handover import Selection, hand_over
 from .storage.engines import DB

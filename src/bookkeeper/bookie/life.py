@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from ..errors import ConfigurationError, FatalBookieError
-from .node.exit_code import ExitCode
+from .host.exit_code import ExitCode
 
 
 class Phase(Enum):

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from ..config import IGNORED_KEYS, ServerConfiguration
 from ..errors import ConfigurationError
 from ..promises import as_written
-from .node.validate import validate
+from .host.validate import validate
 
 log = logging.getLogger(__name__)
 

@@ -12,18 +12,18 @@ from ..runtime import Runtime, TaskScope
 from .checkpoint import Checkpointer
 from .deleted_fences import DeletedFences
 from .file_names import current, mark_name
+from .host.directories import Directories
+from .host.disks import DiskMonitor, journal_bytes
+from .host.exit_code import ExitCode
+from .host.failures import DirectoryError, is_disk_error
+from .host.generations import Generations
+from .host.identity import Identity
+from .host.mode import BookieState
+from .host.stalls import StallWatch
 from .journal.journal import Journal
 from .journal.journals import Journals
 from .journal.last_mark import MarkFiles
 from .ledgers import LedgerTable
-from .node.directories import Directories
-from .node.disks import DiskMonitor, journal_bytes
-from .node.exit_code import ExitCode
-from .node.failures import DirectoryError, is_disk_error
-from .node.generations import Generations
-from .node.identity import Identity
-from .node.mode import BookieState
-from .node.stalls import StallWatch
 from .server.context import Context
 from .server.service import RequestService
 from .stats import BookieStats

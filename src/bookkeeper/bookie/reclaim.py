@@ -15,10 +15,10 @@ import logging
 from ..config import ServerConfiguration
 from .checkpoint import Checkpointer
 from .file_names import current
+from .host.disks import DiskMonitor, DiskVerdict, journal_bytes, used_share
 from .journal.journal import Journal
 from .journal.journals import Journals
 from .journal.space import SCARCE_STEP
-from .node.disks import DiskMonitor, DiskVerdict, journal_bytes, used_share
 from .storage.gc.policy import Pressure
 from .storage.storage import LedgerStorage
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Runtime
+from .host.disks import DiskLimits
 from .live_settings import LiveSettings
-from .node.disks import DiskLimits
 from .parts import Parts
 
 

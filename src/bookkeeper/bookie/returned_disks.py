@@ -14,10 +14,10 @@ from ..runtime import Runtime
 from ..types import BookieId
 from .disk_failures import RESTART_WINDOW_SECONDS
 from .file_names import current
-from .node.directories import Directories
-from .node.failures import DirectoryError
-from .node.old_files import is_old
-from .node.substitutes import Substitutes, cookie_in
+from .host.directories import Directories
+from .host.failures import DirectoryError
+from .host.old_files import is_old
+from .host.substitutes import Substitutes, cookie_in
 from .offline.relocation import restore_disk
 from .parts import Parts
 from .repair.former_disks import FormerDisk, Owner

@@ -22,8 +22,8 @@ from ..errors import BookKeeperError, MetadataError
 from ..metadata.api import MetadataDriver
 from ..metadata.bookie_records import BookieRecords
 from ..runtime import Runtime, ServiceListener
+from .host import dirty
 from .life import Life
-from .node import dirty
 from .parts import Parts
 
 log = logging.getLogger(__name__)

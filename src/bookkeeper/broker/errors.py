@@ -6,7 +6,7 @@ from enum import IntEnum
 
 from .. import EndOfStreamError
 from ..errors import BookKeeperError, ConfigurationError, NotEnoughBookiesError, StreamNotFoundError
-from ..streams.internal import (
+from ..streams.topics.errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
     InvalidTopicError,

@@ -17,11 +17,11 @@ from ..errors import BKError, MetadataError
 from ..metadata.tree import EphemeralNode
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
-from ..streams.internal import BrokerReport, BrokerReports
+from ..streams.topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
-from .cluster import repeat
-from .coordinator import Coordinators
-from .partition import Partitions, Shared
+from .cluster.membership import repeat
+from .groups.coordinator import Coordinators
+from .partitions.partition import Partitions, Shared
 
 log = logging.getLogger(__name__)
 

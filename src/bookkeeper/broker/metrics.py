@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ..admin.metrics.exposition import Exposition, Windows
-from ..admin.metrics.page import METRICS
-from ..admin.metrics.process import process_metrics
+from ..http_api.metrics.exposition import Exposition, Windows
+from ..http_api.metrics.page import METRICS
+from ..http_api.metrics.process import process_metrics
 from ..security.tls import expiries
-from ..streams.internal import OFFSETS_TOPIC, Endpoint
+from ..streams.topics.members import Endpoint
+from ..streams.topics.topic import OFFSETS_TOPIC
 from ..web.messages import Reply, Request, text
 from ..web.routes import Routes
 from ..web.server import AdminServer

@@ -13,29 +13,29 @@ from typing import Self
 from .. import Namespace
 from ..runtime import TaskScope
 from ..security.tls import TlsContext
-from ..streams.internal import Endpoint
-from .acl_apis import AclApis
-from .admin import AdminApis
-from .authorizer import Authorizer
-from .cleaner import Cleaner
-from .cluster import Cluster, ProducerIds, repeat
+from ..streams.topics.members import Endpoint
+from .access.authorizer import Authorizer
+from .access.sasl import StoredUsers, Users
+from .apis.acls import AclApis
+from .apis.fetch import ConsumerApis
+from .apis.groups import GroupApis
+from .apis.produce import ProducerApis
+from .apis.topics import AdminApis
+from .apis.users import UserApis
+from .cluster.membership import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration, Listener
-from .connection import Connection, Handler, Service
-from .coordinator import Coordinators
 from .errors import StartConflictError
-from .fetch import ConsumerApis
-from .group_apis import GroupApis
+from .groups.coordinator import Coordinators
 from .health import Health
-from .log import ArchiveCursors
 from .memory import Pool, TailCache
-from .messages import VERSIONS, snake_case
-from .partition import Partitions, Shared
+from .network.connection import Connection, Handler, Service
+from .network.messages import VERSIONS, snake_case
+from .partitions.cleaner import Cleaner
+from .partitions.log import ArchiveCursors
+from .partitions.partition import Partitions, Shared
+from .partitions.retention import Retention
 from .principals import ANONYMOUS, MappingRules
-from .produce import ProducerApis
-from .retention import Retention
-from .sasl import StoredUsers, Users
 from .stats import Traffic
-from .user_apis import UserApis
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,8 @@ import typer
 
 from .. import InvalidAclError, Namespace
 from ..runtime import Runtime
-from ..streams.internal import (
+from ..streams.topics.access_admin import check_effective
+from ..streams.topics.acls import (
     CLUSTER_NAME,
     WILDCARD,
     Acl,
@@ -19,7 +20,6 @@ from ..streams.internal import (
     PatternType,
     Permission,
     ResourceType,
-    check_effective,
 )
 from .options import Commands, ForceOption, JsonOption
 from .output import EXIT_USAGE, confirm, counted, fail, failing_on, print_json, print_notice, print_table

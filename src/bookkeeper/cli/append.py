@@ -21,7 +21,7 @@ from typing import Any
 from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.internal import InputError, compression_of, decoded, is_utf8, lines, wide_encoding_of
+from ..streams.formats.text import InputError, compression_of, decoded, is_utf8, lines, wide_encoding_of
 from .output import EXIT_ERROR, fail, print_error, print_notice, progress_bar, text_of
 from .session import Stop
 

@@ -11,7 +11,7 @@ import typer
 from ..console.service import ConsoleOptions, serve_console
 from ..metadata.tree import check_path
 from ..runtime import Runtime
-from ..streams.internal import parse_namespace
+from ..streams.names.address import parse_namespace
 from . import output
 from .logs import log_ignored_security, log_warnings
 from .options import duration_option

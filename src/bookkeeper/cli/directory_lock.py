@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from ..bookie.node.directories import Directories
+from ..bookie.host.directories import Directories
 from ..config import ServerConfiguration
 from ..errors import BookieError
 

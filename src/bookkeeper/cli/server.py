@@ -16,7 +16,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from ..bookie.bookie import Bookie, ExitCode
-from ..bookie.node.identity import identify
+from ..bookie.host.identity import identify
 from ..bookie.repair.peers import Peers
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
@@ -258,7 +258,7 @@ async def _http_server(
     if not config.httpServerEnabled and not (config.statsProviderClass and config.prometheusStatsHttpEnable):
         yield lambda _: None
         return
-    from ..admin.service import serving
+    from ..http_api.service import serving
 
     async with serving(runtime, config, server) as on_autorecovery:
         yield on_autorecovery

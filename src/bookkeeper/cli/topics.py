@@ -13,21 +13,16 @@ import typer
 from .. import Namespace, TopicError
 from ..errors import IncorrectParameterError, LockError, NotOwnerError
 from ..runtime import Runtime
-from ..streams.internal import (
-    MAX_REPLICAS,
-    Node,
-    Progress,
-    Topic,
-    Usage,
-    check_topic_name,
-    checked_configs,
-    config_warnings,
-    offline_partitions,
-    parse_reset_target,
-    topic_subscribers,
-    topic_usage,
-    warn_of_groups,
-)
+from ..streams.tools.management import topic_subscribers
+from ..streams.tools.start_text import parse_reset_target
+from ..streams.topics.catalog import MAX_REPLICAS
+from ..streams.topics.configs import checked_configs, config_warnings
+from ..streams.topics.guards import warn_of_groups
+from ..streams.topics.members import Node
+from ..streams.topics.offsets import Progress
+from ..streams.topics.topic import Topic, check_topic_name
+from ..streams.topics.topic_admin import offline_partitions
+from ..streams.topics.usage import Usage, topic_usage
 from .options import Commands, ForceOption, JsonOption
 from .output import (
     EXIT_USAGE,

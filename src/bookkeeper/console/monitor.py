@@ -15,16 +15,16 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
-from ..admin.metrics.store import StoreMonitor
 from ..administration.admin import Admin, connect_admin
-from ..administration.diagnosis.space import space_findings
-from ..administration.diagnosis.streams import stream_findings
 from ..config import ServerConfiguration
 from ..doctor.checks import run_checks
 from ..doctor.findings import Finding
 from ..doctor.inspection import inspect_ledgers, inspect_status
+from ..doctor.namespaces.space import space_findings
+from ..doctor.namespaces.streams import stream_findings
 from ..doctor.snapshot import LedgerStats, LedgerTally, Snapshot, Thresholds
 from ..errors import BookKeeperError, CorruptMetadata, ServiceUnavailable
+from ..http_api.metrics.store import StoreMonitor
 from ..metadata.api import BookieServiceInfo
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime, TaskScope, guarded

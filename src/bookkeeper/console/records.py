@@ -10,18 +10,12 @@ from typing import Any
 from .. import CorruptEntryError, EndOfStreamError, Namespace, Record, SchemaError, StalePositionError, StreamReader
 from ..errors import IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.internal import (
-    CLOCK_TXIDS,
-    StartAt,
-    Stream,
-    check_position,
-    parse_start,
-    position_text,
-    resolved,
-    shown_time,
-    start_before,
-    to_json,
-)
+from ..streams.dlsn import position_text
+from ..streams.reading.starts import CLOCK_TXIDS, StartAt, shown_time
+from ..streams.rows.values import to_json
+from ..streams.segments.tags import check_position
+from ..streams.stream import Stream
+from ..streams.tools.start_text import parse_start, resolved, start_before
 from ..web.messages import BadBodyError
 from .previews import formatted, preview
 

@@ -16,18 +16,13 @@ from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_n
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
-from ..streams.internal import (
-    DLSN,
-    OFFSETS_TOPIC,
-    Outline,
-    SegmentMetadata,
-    Stream,
-    Usage,
-    namespace_usage,
-    outline,
-    position_text,
-    start_before,
-)
+from ..streams.dlsn import DLSN, position_text
+from ..streams.formats.segment import SegmentMetadata
+from ..streams.stream import Stream
+from ..streams.tools.outline import Outline, outline
+from ..streams.tools.start_text import start_before
+from ..streams.topics.topic import OFFSETS_TOPIC
+from ..streams.topics.usage import Usage, namespace_usage
 from ..web.messages import BadBodyError, Request
 from . import records
 from .monitor import Monitor

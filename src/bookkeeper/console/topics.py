@@ -13,21 +13,12 @@ from typing import Any
 from .. import Namespace
 from ..errors import NamespaceNotBoundError
 from ..metadata.walking import concurrently
-from ..streams.internal import (
-    OFFSETS_TOPIC,
-    GroupNotFoundError,
-    Progress,
-    StoredGroup,
-    Topic,
-    TopicNotFoundError,
-    Topics,
-    group_progress,
-    groups_lag,
-    partition_offsets,
-    read_brokers,
-    read_groups,
-    stream_offsets,
-)
+from ..streams.topics.catalog import Topics
+from ..streams.topics.errors import GroupNotFoundError, TopicNotFoundError
+from ..streams.topics.groups import StoredGroup, read_groups
+from ..streams.topics.members import read_brokers
+from ..streams.topics.offsets import Progress, group_progress, groups_lag, partition_offsets, stream_offsets
+from ..streams.topics.topic import OFFSETS_TOPIC, Topic
 from ..web.messages import Request
 from .monitor import Monitor
 from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, page_of, part

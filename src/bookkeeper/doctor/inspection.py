@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
-from ..bookie.node.health import read_health
+from ..bookie.host.health import read_health
 from ..client.client import BookKeeper
 from ..client.clocks import local_offset, read_clocks
 from ..client.context import Placement

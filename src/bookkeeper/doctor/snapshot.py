@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from ..bookie.node.health import Health
+from ..bookie.host.health import Health
 from ..client.clocks import Votes
 from ..client.placement.groups import BookieGroups
 from ..client.placement.machines import usable

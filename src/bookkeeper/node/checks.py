@@ -9,8 +9,8 @@ import logging
 from ..administration.admin import connect_admin
 from ..administration.bookies import BookieState
 from ..bookie.file_names import INSTANCE_PREFIX
-from ..bookie.node.directories import Directories
-from ..bookie.node.identity import identify
+from ..bookie.host.directories import Directories
+from ..bookie.host.identity import identify
 from ..errors import AlreadyExistsError, BookKeeperError, ConfigurationError, text_of
 from ..metadata.identity import RESTORING
 from ..runtime import Runtime

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ..administration.backup.schedule import DEFAULT_INTERVAL_SECONDS
 from ..bookie.file_names import INSTANCE_PREFIX, VERSION_FILE, current
-from ..bookie.node.directories import Directories
-from ..bookie.node.validate import validate
+from ..bookie.host.directories import Directories
+from ..bookie.host.validate import validate
 from ..bookie.storage.db_storage import memory_budget
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError, CorruptMetadata

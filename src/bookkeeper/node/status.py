@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ..admin.metrics.page import METRICS
 from ..config import ServerConfiguration
+from ..http_api.metrics.page import METRICS
 from ..metadata.api import Endpoint
 from ..processes.supervisor import Child
 from ..runtime import Runtime

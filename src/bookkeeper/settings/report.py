@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 
 from ..bookie.file_names import VERSION_FILE, current
-from ..bookie.node import substitutes
-from ..bookie.node.directories import Directories
-from ..bookie.node.identity import identify
-from ..bookie.node.mounts import check_mounts
-from ..bookie.node.validate import check_user, validate, warn
+from ..bookie.host import substitutes
+from ..bookie.host.directories import Directories
+from ..bookie.host.identity import identify
+from ..bookie.host.mounts import check_mounts
+from ..bookie.host.validate import check_user, validate, warn
 from ..bookie.storage.engines import EXPLICIT_LAC_JOURNAL, choose_engine, has_packed_fences
 from ..bookie.storage.interleaved import is_index_lost
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret

@@ -18,7 +18,7 @@ from pathlib import Path
 from pyarrow import fs
 from pyspark import TaskContext
 
-from ..streams.internal import Location, LocationError
+from ..streams.archive.location import Location, LocationError
 from .errors import OptionError
 
 HADOOP = "spark.hadoop."

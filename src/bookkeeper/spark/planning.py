@@ -24,7 +24,7 @@ from ..client.client import BookKeeper
 from ..errors import NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import gather_bounded
-from ..streams.internal import Snapshot as Snapshot
+from ..streams.reading.ranges import Snapshot as Snapshot
 from ..types import MAX_LEDGER_ID
 from .bounds import Bounds
 from .options import ReadOptions, Selection

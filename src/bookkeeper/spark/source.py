@@ -24,6 +24,7 @@ from pyspark.sql.types import StructType
 from ..errors import BookKeeperError
 from .compat import require_streaming_source
 from .errors import plain_errors
+from .metadata_tables.schemas import TableOptions, selects_table
 from .option_table import Operation
 from .options import ReadOptions
 from .rows import adopt_schema, spark_schema
@@ -31,7 +32,6 @@ from .streaming.partitions import Partition
 from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_ledger_schema
 from .streaming.stream_options import StreamOptions, row_mode, selects_streams
 from .streaming.typed_rows import Schemas, default_schema, read_options, stored_schemas
-from .tables.schemas import TableOptions, selects_table
 from .writing.sink_options import SinkOptions
 
 
@@ -85,7 +85,7 @@ class BookKeeperDataSource(DataSource):
         """Return the reader for `spark.read`."""
         with plain_errors():
             if selects_table(self.options):
-                from .tables.scanning import TableReader
+                from .metadata_tables.scanning import TableReader
 
                 return TableReader(TableOptions.parse(self.options).adopt(schema))
             if selects_streams(self.options):

@@ -6,7 +6,7 @@ from typing import Any
 
 from pyspark.sql import types as sql
 
-from ..streams.internal import DataType, array_of, map_of, struct_of
+from ..streams.rows.types import DataType, array_of, map_of, struct_of
 from .errors import OptionError
 
 SOURCE_COLUMN = "bookkeeper.source"

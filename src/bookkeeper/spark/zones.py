@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import numpy as np
 import pyarrow as pa
 
-from ..streams.internal import buffers
+from ..streams.formats import buffers
 from .errors import OptionError
 
 SETTING = "spark.sql.session.timeZone"

@@ -13,12 +13,13 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .namespace import Namespace, Position
+    from .namespace import Namespace
     from .opening import open_namespace
+    from .operations import Position
     from .reading.reader import StreamReader
     from .reading.records import Record
     from .reading.starts import EARLIEST, LATEST
-    from .writer import StreamWriter
+    from .writing.writer import StreamWriter
 
 __all__ = ["EARLIEST", "LATEST", "Namespace", "Position", "Record", "StreamReader", "StreamWriter", "open_namespace"]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from ..client.client import BookKeeper
 from ..errors import Unsupported
 from ..metadata.tree import RecordTree
-from .ledgers import Replication, StreamLedgers
 from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
 from .names.shared_reads import SharedReads
 from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy
+from .segments.ledgers import Replication, StreamLedgers
 from .settings import SettingsRecord, StreamSettings
 
 

@@ -14,12 +14,12 @@ from functools import partial
 
 from ..errors import BookKeeperError, StreamNotFoundError
 from ..runtime import guarded
-from .abandoned import is_unattended
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
-from .orphans import OrphanCollector, Orphans
 from .publishing.collecting import Collected, Collector
 from .retention.truncation import Retained
+from .segments.abandoned import is_unattended
+from .segments.orphans import OrphanCollector, Orphans
 from .stream import Stream
 
 log = logging.getLogger(__name__)

@@ -20,8 +20,6 @@ from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError
 from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
 from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, encode_segment
-from .intents import RecordedLedgers
-from .ledgers import StreamLedgers, stores
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
@@ -33,8 +31,10 @@ from .names.windows import NEWEST, Focus, Window
 from .reading.history import History
 from .reading.subscriptions import Subscriptions
 from .retention.paging import page_oldest
-from .segments import StreamState
-from .tags import follows_restore, needs_tag
+from .segments.intents import RecordedLedgers
+from .segments.ledgers import StreamLedgers, stores
+from .segments.store import StreamState
+from .segments.tags import follows_restore, needs_tag
 
 log = logging.getLogger(__name__)
 

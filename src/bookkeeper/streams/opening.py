@@ -15,12 +15,12 @@ from ..metadata import open_driver
 from ..metadata.tree import RecordTree, check_path
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
-from .cluster import check_cluster, current_uri
 from .formats.binding import Binding, decode_binding, encode_binding
-from .ledgers import Replication
 from .names.address import parse_namespace
+from .names.cluster import check_cluster, current_uri
 from .names.namespaces import bind, resolve
 from .namespace import Namespace
+from .segments.ledgers import Replication
 from .settings import SettingsRecord
 
 

@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 from ..errors import IncorrectParameterError, StreamConflictError, StreamMetadataError, Unsupported
 from ..metadata.tree import Check, Operation, RecordTree
 from ..record_format import RecordFormat
-from .compaction_policy import CompactionPolicy, MergingPolicy
 from .errors import SchemaError
 from .formats.keyed import Codec
-from .merge_choice import MergeRule
 from .names.logs import Logs
 from .names.namespaces import NamespaceSettings
+from .policies.compaction import CompactionPolicy, MergingPolicy
 from .retention.choice import RetentionPolicy
 from .retention.mark import load_mark
+from .retention.merge_choice import MergeRule
 from .retention.offloaded import OffloadIndex
 from .retention.policies import (
     CODEC,

@@ -14,35 +14,35 @@ from functools import partial
 
 from ..errors import BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
 from ..metadata.tree import Create, Listing
-from .abandoned import Abandoned
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
-from .compaction_policy import CompactionPolicy
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
 from .formats.segment import NO_LEDGER, decode_segment
-from .ledgers import LedgerCheck, is_unused, stores
 from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
 from .names.paths import GROUP_LOGS, KAFKA
 from .names.windows import NEWEST
-from .orphans import GRACE_SECONDS
-from .policy import WritePolicy
+from .policies.compaction import CompactionPolicy
+from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
 from .reading.history import History
 from .reading.segment_list import retained
 from .reading.subscriptions import Subscriptions
-from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import Retained, Truncation
-from .tags import check_position
-from .writer import StreamWriter, open_writer
+from .segments.abandoned import Abandoned
+from .segments.ledgers import LedgerCheck, is_unused, stores
+from .segments.orphans import GRACE_SECONDS
+from .segments.recovery import recover_stream
+from .segments.tags import check_position
+from .writing.writer import StreamWriter, open_writer
 
 log = logging.getLogger(__name__)
 

@@ -46,7 +46,7 @@ from ..errors import (
     WrongLoopError,
 )
 from ..runtime.loop_thread import LoopEnded, LoopThread, new_lock
-from ..streams.internal import chunks
+from ..streams.writing.arguments import chunks
 from .blocking import Blocking, Deadline, until_closed
 
 log = logging.getLogger(__name__)

@@ -55,29 +55,26 @@ from ..config import ClientConfiguration
 from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopEnded, LoopThread
-from ..streams.internal import (
-    DLSN,
-    GRACE_SECONDS,
-    LOST_AFTER,
+from ..streams.dlsn import DLSN
+from ..streams.formats.segment import SegmentMetadata
+from ..streams.operations import Columns
+from ..streams.publishing.collecting import LOST_AFTER
+from ..streams.publishing.marker import Marker
+from ..streams.reading.reader import check_count
+from ..streams.reading.records import RecordBatch
+from ..streams.reading.starts import StartAt, checked_start
+from ..streams.segments.orphans import GRACE_SECONDS
+from ..streams.writing.accumulator import Batch, Positions, TxidRequest
+from ..streams.writing.arguments import (
     OMITTED,
-    Batch,
-    Columns,
     HeadersArgument,
-    LossCallback,
-    Marker,
     Omitted,
-    Positions,
-    RecordBatch,
-    SegmentMetadata,
-    StartAt,
-    TxidRequest,
-    check_count,
     checked_batch,
     checked_payload,
     checked_record,
-    checked_start,
     checked_txid,
 )
+from ..streams.writing.ownership import LossCallback
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper

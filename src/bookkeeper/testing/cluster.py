@@ -20,7 +20,7 @@ from ..peers import open_peers
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
-from ..streams.internal import replication_for
+from ..streams.segments.ledgers import replication_for
 from ..types import BookieId
 from ..version import missing_for_bookies
 

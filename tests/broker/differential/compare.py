@@ -7,7 +7,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.messages import KEYS, VERSIONS
+from bookkeeper.broker.network.messages import KEYS, VERSIONS
 
 from .merging import merge_eagerly, with_merges
 from .permitted import permission

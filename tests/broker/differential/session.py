@@ -12,7 +12,7 @@ import google_crc32c
 import lz4.frame
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.messages import KEYS, find_api
+from bookkeeper.broker.network.messages import KEYS, find_api
 from bookkeeper.simulation.workloads.broker import client
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 from bookkeeper.streams.stream import Stream

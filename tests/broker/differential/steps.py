@@ -9,7 +9,7 @@ import struct
 from collections import Counter
 from typing import NamedTuple
 
-from bookkeeper.broker.messages import snake_case
+from bookkeeper.broker.network.messages import snake_case
 
 TIME = 1_700_000_000_000
 LONG = 1_800_000

@@ -5,7 +5,7 @@ import zlib
 from collections import defaultdict
 from typing import NamedTuple
 
-from bookkeeper.broker.messages import VERSIONS
+from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 
 from ..differential.compaction import History

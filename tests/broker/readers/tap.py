@@ -6,8 +6,8 @@ from collections import defaultdict
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from bookkeeper.broker.codec import Decoder
-from bookkeeper.broker.messages import KEYS, find_api
+from bookkeeper.broker.encoding.codec import Decoder
+from bookkeeper.broker.network.messages import KEYS, find_api
 
 
 class Fetch(NamedTuple):

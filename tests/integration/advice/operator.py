@@ -12,11 +12,11 @@ from contextlib import AsyncExitStack
 from typer.testing import CliRunner
 
 import bookkeeper
-from bookkeeper.admin.service import serving
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.cli.app import app
 from bookkeeper.cli.session import driver_of
 from bookkeeper.cli.settings import Sources
+from bookkeeper.http_api.service import serving
 from bookkeeper.peers import open_peers
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime

@@ -29,7 +29,7 @@ WITHOUT_COMMAND = {
 
 def constructions():
     """Yield the name and the source text of every finding."""
-    for path in (*SOURCE.glob("doctor/checks/*.py"), *SOURCE.glob("administration/diagnosis/*.py")):
+    for path in (*SOURCE.glob("doctor/checks/*.py"), *SOURCE.glob("doctor/namespaces/*.py")):
         for call in ast.walk(ast.parse(path.read_text())):
             if isinstance(call, ast.Call) and getattr(call.func, "id", "") in ("Finding", "_ledgers"):
                 arguments = [*call.args, *(keyword.value for keyword in call.keywords)]

@@ -8,15 +8,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 import bookkeeper
-from bookkeeper.administration.diagnosis import orphans
 from bookkeeper.config import ClientConfiguration
+from bookkeeper.doctor.namespaces import orphans
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams import abandoned
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.formats.keyed import encode_keyed
-from bookkeeper.streams.policy import Visibility, WritePolicy
-from bookkeeper.streams.segment_writer import SegmentWriter
+from bookkeeper.streams.policies.writing import Visibility, WritePolicy
+from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.topics import Topics
+from bookkeeper.streams.writing.segment_writer import SegmentWriter
 from tests.support.waiting import until
 from tests.unit.streams.test_orphans import leave_ledger
 

@@ -17,7 +17,7 @@ from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.reading.reader import Record, StreamReader, TxId
-from bookkeeper.streams.writer import StreamWriter
+from bookkeeper.streams.writing.writer import StreamWriter
 from tests.interop.support.peer import JavaSession, Refused
 
 JAVA_STREAMS = "java-streams"

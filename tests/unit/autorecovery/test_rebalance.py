@@ -5,14 +5,14 @@ import json
 
 import pytest
 
-from bookkeeper.admin.metrics.cluster import ClusterGauges
-from bookkeeper.admin.metrics.exposition import Exposition, Windows
 from bookkeeper.autorecovery.fragments import bookies_of
 from bookkeeper.autorecovery.rebalancing import rebalancer, throttle
 from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
 from bookkeeper.client.placement.mapping import assign
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import IllegalOpError, LockHeld, ServiceUnavailable
+from bookkeeper.http_api.metrics.cluster import ClusterGauges
+from bookkeeper.http_api.metrics.exposition import Exposition, Windows
 from bookkeeper.metadata.records.underreplication import Lock
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.protocol.messages import AddRequest, ReadRequest, Status

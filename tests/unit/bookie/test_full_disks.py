@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from bookkeeper.bookie.node import disks
+from bookkeeper.bookie.host import disks
 from bookkeeper.bookie.storage import engines, log_reader
 from bookkeeper.bookie.storage.entry_log import format as fmt
 from bookkeeper.bookie.storage.gc import collector as garbage

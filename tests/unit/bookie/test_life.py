@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.life import ENDS, LIFE, SERVES, Life, Phase
-from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.errors import ConfigurationError, FatalBookieError
 
 UP = (Phase.STARTING, Phase.RECOVERING, Phase.REGISTERING, Phase.SERVING)

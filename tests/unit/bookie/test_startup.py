@@ -11,7 +11,7 @@ import pytest
 
 from bookkeeper.bookie.bookie import Bookie, ExitCode
 from bookkeeper.bookie.checkpoint import Checkpointer
-from bookkeeper.bookie.node import dirty
+from bookkeeper.bookie.host import dirty
 from bookkeeper.errors import ConfigurationError, FatalBookieError, InvalidCookieError, NotInitialized
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import Mode

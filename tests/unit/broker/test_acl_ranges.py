@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from bookkeeper.broker.authorizer import TOPIC, Access, AclIndex
+from bookkeeper.broker.access.authorizer import TOPIC, Access, AclIndex
 from bookkeeper.broker.errors import Code
 from bookkeeper.streams.topics import OldBrokerError
 from bookkeeper.streams.topics.acls import AclFilter, Acls, InvalidAclError, Operation, read_stored

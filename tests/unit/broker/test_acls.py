@@ -5,10 +5,11 @@ import logging
 
 import pytest
 
-from bookkeeper.broker import Broker, BrokerConfiguration, authorizer
-from bookkeeper.broker.authorizer import CLUSTER, GROUP, TOPIC, AclIndex
+from bookkeeper.broker import Broker, BrokerConfiguration
+from bookkeeper.broker.access import authorizer
+from bookkeeper.broker.access.authorizer import CLUSTER, GROUP, TOPIC, AclIndex
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.messages import VERSIONS
+from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.simulation.workloads.broker.client import produce_request
 from bookkeeper.streams.topics import OldBrokerError, TopicLimitError

@@ -7,9 +7,9 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from bookkeeper import Compression, WritePolicy
-from bookkeeper.broker.batches import GZIP, LZ4, SNAPPY, ZSTD, codec_of, compress
+from bookkeeper.broker.encoding.batches import GZIP, LZ4, SNAPPY, ZSTD, codec_of, compress
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.read_ahead import KEEP_SECONDS
+from bookkeeper.broker.partitions.read_ahead import KEEP_SECONDS
 from bookkeeper.client.readable import read_spans
 from bookkeeper.errors import BookieUnavailableError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
@@ -63,7 +63,7 @@ def entries_read(monkeypatch):
         found.extend(entry.entry_id for entry in entries)
         return entries
 
-    monkeypatch.setattr("bookkeeper.broker.log.read_spans", counted)
+    monkeypatch.setattr("bookkeeper.broker.partitions.log.read_spans", counted)
     return found
 
 
@@ -128,7 +128,7 @@ async def test_entries_read_ahead_need_no_bookie_and_expire(k, monkeypatch):
     await fill(k)
     await start_reading(k)
     with monkeypatch.context() as patch:
-        patch.setattr("bookkeeper.broker.log.read_spans", fail)
+        patch.setattr("bookkeeper.broker.partitions.log.read_spans", fail)
         assert min((await k.client.fetch("t", 0, 20, size=4000))["records"]) == 20
     assert await k.values(start=30, size=4000) == events(30, 200)
     await start_reading(k)

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper import Codec, CompactionPolicy, StreamPolicy
-from bookkeeper.broker.appender import load_producers
 from bookkeeper.broker.errors import Code
+from bookkeeper.broker.partitions.appender import load_producers
 from bookkeeper.client.store import Calls
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.streams.topics import InvalidTopicConfigError, OldBrokerError, Topic

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.broker import Broker, BrokerConfiguration
-from bookkeeper.broker.assignment import assign
+from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
@@ -130,7 +130,7 @@ async def test_after_a_restore_consumers_resume_at_the_first_reused_offset(k, mo
     await k.send(bytes(1200))  # into the segment that the backup knows
     await k.send(b"lost", b"lost")
     await k.commit(5)
-    monkeypatch.setattr("bookkeeper.broker.coordinator.SNAPSHOT_SEGMENTS", 0)
+    monkeypatch.setattr("bookkeeper.broker.groups.coordinator.SNAPSHOT_SEGMENTS", 0)
     await asyncio.sleep(65)  # the group log is compacted after the backup
     assert len((await k.ns.info("__consumer_offsets/0")).segments) > 1
     k.brokers.kill("k1")
@@ -216,7 +216,7 @@ async def test_a_commit_without_an_epoch_is_not_set_back_if_its_coordinator_has_
 
 @simulated()
 async def test_a_commit_without_an_epoch_succeeds_during_a_short_outage_of_the_metadata_store(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.epochs.CATCH_UP_SECONDS", 0.2)
+    monkeypatch.setattr("bookkeeper.broker.cluster.epochs.CATCH_UP_SECONDS", 0.2)
     await k.create(), await k.commit(0)
     k.sim.cut("k1", STORE)
     assert not (await k.client.commit("g", "t", 0, 1))["error_code"]

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from bookkeeper import KeyedRecord
-from bookkeeper.broker import codec, transcode
-from bookkeeper.broker.batches import Decompressor, build_batch, parse_batch
+from bookkeeper.broker.access.sasl import Authentication, Users
+from bookkeeper.broker.encoding import codec, transcode
+from bookkeeper.broker.encoding.batches import Decompressor, build_batch, parse_batch
 from bookkeeper.broker.errors import KafkaError
-from bookkeeper.broker.messages import KEYS, VERSIONS, find_api, subscribed_topics
-from bookkeeper.broker.sasl import Authentication, Users
+from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api, subscribed_topics
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats.records import decode_records
@@ -181,7 +181,7 @@ def test_a_damaged_entry_is_refused_or_served_as_valid_records():
 
 
 def test_no_damaged_sasl_token_authenticates(tmp_path, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.sasl.MIN_ITERATIONS", 1)
+    monkeypatch.setattr("bookkeeper.broker.access.sasl.MIN_ITERATIONS", 1)
     (tmp_path / "users").write_text("alice=secret\n")
     rng, users = random.Random(1), Users(RealRuntime(), str(tmp_path / "users"))
     exchanges = {"PLAIN": [b"\0alice\0wrong"], "SCRAM-SHA-256": [b"n,,n=alice,r=a", b"c=biws,r=anonce,p=AAAA"]}

@@ -8,7 +8,7 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from bookkeeper import CompactionPolicy, MergingPolicy, StreamPolicy
-from bookkeeper.broker.log import Log
+from bookkeeper.broker.partitions.log import Log
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, decode_batches
 from bookkeeper.streams.compaction.compactor import Compactor

@@ -8,11 +8,11 @@ import cramjam
 import pytest
 from kafka.net.sasl.scram import ScramClient
 
-from bookkeeper.broker import pacing
-from bookkeeper.broker.batches import Decompressor
-from bookkeeper.broker.codec import ELEMENTS_AT_ONCE
+from bookkeeper.broker.encoding.batches import Decompressor
+from bookkeeper.broker.encoding.codec import ELEMENTS_AT_ONCE
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.messages import KEYS, VERSIONS, find_api
+from bookkeeper.broker.network import pacing
+from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
 from bookkeeper.simulation.workloads.broker.client import (
     Connection,
     KafkaRecord,
@@ -259,7 +259,7 @@ async def test_messages_with_many_elements_are_decoded_and_encoded_incrementally
 
 @simulated()
 async def test_a_response_has_a_limited_number_of_cached_batches(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.fetch.MAX_CACHED_BATCHES", 2)
+    monkeypatch.setattr("bookkeeper.broker.apis.fetch.MAX_CACHED_BATCHES", 2)
     await k.create()
     for _ in range(3):
         await k.send(b"a")

@@ -10,8 +10,8 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.simulation.workloads.combined.drains import read_only
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.intents import RecordedLedgers
-from bookkeeper.streams.sender import Sender
+from bookkeeper.streams.segments.intents import RecordedLedgers
+from bookkeeper.streams.writing.sender import Sender
 
 from .rig import batch_of, simulated
 from .test_groups import Member, form

@@ -7,7 +7,7 @@ import pytest
 from kafka.protocol.consumer import FetchResponse
 from kafka.protocol.producer import ProduceResponse
 
-from bookkeeper.broker import cluster
+from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 

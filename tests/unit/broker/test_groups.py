@@ -145,7 +145,7 @@ async def test_a_group_continues_on_another_broker_without_a_rebalance(k, fault)
 
 @simulated(log_retention_check_interval_ms=500)
 async def test_the_log_stays_short_and_large_changes_are_atomic(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.coordinator.SNAPSHOT_BYTES", 2000)
+    monkeypatch.setattr("bookkeeper.broker.groups.coordinator.SNAPSHOT_BYTES", 2000)
     monkeypatch.setattr(groups, "RECORD_BYTES", 50)
     await k.create(partitions=2)
     await k.commit(1, "quiet", partition=1)

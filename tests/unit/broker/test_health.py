@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from bookkeeper.administration.diagnosis.topics import topic_findings
+from bookkeeper.doctor.namespaces.topics import topic_findings
 from bookkeeper.streams.topics import read_brokers
 from bookkeeper.streams.topics.reports import BrokerReports
 

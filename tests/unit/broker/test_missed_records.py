@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from bookkeeper import EARLIEST
-from bookkeeper.administration.diagnosis.topics import topic_findings
 from bookkeeper.broker.errors import Code
+from bookkeeper.doctor.namespaces.topics import topic_findings
 
 from .rig import simulated
 from .test_cleaner import EAGER, cleaning, put

@@ -13,7 +13,7 @@ import pytest
 
 from bookkeeper import Compression, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.log import Log
+from bookkeeper.broker.partitions.log import Log
 from bookkeeper.simulation.workloads.broker.client import (
     KafkaRecord,
     decode_batches,
@@ -384,7 +384,9 @@ async def test_a_producer_that_needs_many_partitions_has_the_others_opened_for_i
 @simulated()
 async def test_a_partition_forgets_the_records_of_a_dropped_segment(k, native, monkeypatch):
     warnings = []
-    monkeypatch.setattr("bookkeeper.broker.partition.log.warning", lambda text, *values: warnings.append(text % values))
+    monkeypatch.setattr(
+        "bookkeeper.broker.partitions.partition.log.warning", lambda text, *values: warnings.append(text % values)
+    )
     await k.create()
     await k.send(b"kept")
     await k.restart()

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from bookkeeper.broker import retries
+from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
-from bookkeeper.broker.producers import ProducerTable
+from bookkeeper.broker.partitions.producers import ProducerTable
 from bookkeeper.errors import StreamStateError
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.formats import producers
 from bookkeeper.streams.formats.producers import BatchMarker
-from bookkeeper.streams.segment_writer import SegmentWriter
+from bookkeeper.streams.writing.segment_writer import SegmentWriter
 
 from .rig import batch_of, simulated
 from .test_partitions import delete_records
@@ -180,7 +180,7 @@ async def test_no_batch_of_a_forgotten_producer_overtakes_a_failed_one(k, first,
 
 @simulated()
 async def test_state_survives_snapshots_rolls_and_other_writers(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.appender.SNAPSHOT_ENTRIES", 20)
+    monkeypatch.setattr("bookkeeper.broker.partitions.appender.SNAPSHOT_ENTRIES", 20)
     await k.create(segment_bytes=8000)
     quiet, busy = await k.producer_id(), await k.producer_id()
     await k.send(b"quiet", producer=(quiet, 0, 0))

@@ -6,7 +6,7 @@ from contextlib import aclosing
 
 import pytest
 
-from bookkeeper.broker.log import Log
+from bookkeeper.broker.partitions.log import Log
 from bookkeeper.metadata.walking import gather_bounded
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.streams.named_segments import NamedSegments

@@ -9,7 +9,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.streams.ledgers import StreamLedgers
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.topics import TopicExistsError, Topics, catalog, partition_offsets
 
 from .rig import simulated
@@ -166,7 +166,7 @@ async def test_a_topic_with_a_native_subscriber_is_deleted_once_it_has_left(k):
 
 @simulated()
 async def test_a_listing_adopts_a_limited_number_of_streams(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.admin.MAX_LISTED_STREAMS", 2)
+    monkeypatch.setattr("bookkeeper.broker.apis.topics.MAX_LISTED_STREAMS", 2)
     for name in "abcd":
         await k.ns.create(name)
     for expected in ("ab", "abd"):

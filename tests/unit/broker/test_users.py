@@ -6,8 +6,8 @@ import hashlib
 import pytest
 from kafka.net.sasl.scram import ScramClient
 
+from bookkeeper.broker.access.sasl import Authentication
 from bookkeeper.broker.errors import Code, KafkaError
-from bookkeeper.broker.sasl import Authentication
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.streams.topics.credentials import HASHES, Credentials
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import mypy_kafka
 
-from bookkeeper.broker import wire
-from bookkeeper.broker.messages import KEYS, VERSIONS, find_api
+from bookkeeper.broker.encoding import wire
+from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
 
 from .rig import simulated
 

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from bookkeeper.bookie.file_names import FENCE_MARKER
-from bookkeeper.bookie.node.validate import warn
+from bookkeeper.bookie.host.validate import warn
 from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie

@@ -14,13 +14,13 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from bookkeeper.admin.metrics.cluster import ClusterGauges
-from bookkeeper.admin.metrics.exposition import Exposition, Windows
 from bookkeeper.administration.backup.directory import newest_backup_ms
 from bookkeeper.administration.backup.files import exclusive_directory
 from bookkeeper.administration.backup.rotation import Entry
 from bookkeeper.cli.app import app
 from bookkeeper.cli.session import driver_of
+from bookkeeper.http_api.metrics.cluster import ClusterGauges
+from bookkeeper.http_api.metrics.exposition import Exposition, Windows
 from bookkeeper.metadata.backup_status import BackupStatus, publish_status
 from bookkeeper.runtime import TaskScope
 from bookkeeper.runtime.disk.files import RealFiles

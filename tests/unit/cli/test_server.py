@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.bookie.node.exit_code import ExitCode
+from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.cli import server
 from bookkeeper.cli.logs import TextFormatter
 from bookkeeper.config import ServerConfiguration

@@ -13,7 +13,7 @@ import pytest
 import bookkeeper
 from bookkeeper import peers
 from bookkeeper.bookie.bookie import Bookie
-from bookkeeper.bookie.node import copying, stalls, substitutes
+from bookkeeper.bookie.host import copying, stalls, substitutes
 from bookkeeper.bookie.repair import handover
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.bookie.storage.entry_log.reader import LogScan

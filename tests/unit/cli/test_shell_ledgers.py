@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.admin.java_formats import size_text
 from bookkeeper.errors import NoSuchLedger
+from bookkeeper.http_api.java_formats import size_text
 from bookkeeper.metadata import LedgerMetadata
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, MetadataDriver, Mode
 from bookkeeper.metadata.formats.cookie import Cookie, parse_cookie

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.opening import open_namespace
+from bookkeeper.streams.segments.ledgers import Replication
 from tests.support.browser import chromium
 from tests.support.monitored import TWO_COPIES
 from tests.support.waiting import until

@@ -1,8 +1,8 @@
 """The console and the auditor's metrics show what holds the space."""
 
 from bookkeeper import EARLIEST, open_namespace
-from bookkeeper.administration.diagnosis import space
-from bookkeeper.streams.ledgers import Replication
+from bookkeeper.doctor.namespaces import space
+from bookkeeper.streams.segments.ledgers import Replication
 from tests.support.monitored import findings, view
 
 

@@ -6,16 +6,16 @@ import pytest
 
 from bookkeeper import BookieGroups
 from bookkeeper.administration.admin import Admin
-from bookkeeper.bookie.node.health import Health
+from bookkeeper.bookie.host.health import Health
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console import ledger_index, monitor, traffic
 from bookkeeper.console.previews import preview
 from bookkeeper.console.scrape import ScrapeError, metrics_endpoint
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.streams.internal import Topics
-from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.opening import open_namespace
+from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.topics.catalog import Topics
 from tests.support.monitored import fetch, findings, view
 from tests.support.scale import scaled
 from tests.support.waiting import until
@@ -56,7 +56,7 @@ async def test_search_pages_through_exactly_the_matching_ledgers(monitored, monk
 
 async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_ledgers(monitored, monkeypatch):
     """The cost is the number of Python lines run on the server's event loop."""
-    monkeypatch.setattr("bookkeeper.admin.metrics.store.INTERVAL_SECONDS", 600)
+    monkeypatch.setattr("bookkeeper.http_api.metrics.store.INTERVAL_SECONDS", 600)
     client, small = await monitored.client(), scaled(400, 10_000)
     pages = [
         "cluster",

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from bookkeeper import BookieGroups
 from bookkeeper.autorecovery.daemon import connected
-from bookkeeper.bookie.node.health import Health
-from bookkeeper.bookie.node.identity import registration
+from bookkeeper.bookie.host.health import Health
+from bookkeeper.bookie.host.identity import registration
 from bookkeeper.cli.app import app
 from bookkeeper.client.clocks import Offset, Votes
 from bookkeeper.config import ServerConfiguration

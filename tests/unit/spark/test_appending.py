@@ -18,7 +18,7 @@ from bookkeeper.spark.writing.writers import plan
 from bookkeeper.streams.errors import RecordTooLargeError, TxidOrderError
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.writer import StreamWriter
+from bookkeeper.streams.writing.writer import StreamWriter
 from tests.support.fake_bookie import FakeCluster
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)

@@ -18,7 +18,7 @@ from bookkeeper.streams.errors import CorruptEntryError, StagingLostError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.segment import MAX_RECORDS
 from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from tests.support.fake_bookie import FakeCluster
 

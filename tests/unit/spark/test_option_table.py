@@ -6,6 +6,7 @@ import pytest
 
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.jobs.ingestion.reader_options import LISTING, PARSING
+from bookkeeper.spark.metadata_tables.schemas import TABLES, TableOptions
 from bookkeeper.spark.option_table import (
     DURATION,
     INGEST_OPTIONS,
@@ -19,7 +20,6 @@ from bookkeeper.spark.option_table import (
 )
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.streaming.stream_options import StreamOptions
-from bookkeeper.spark.tables.schemas import TABLES, TableOptions
 from bookkeeper.spark.writing.sink_options import SinkOptions
 
 PARSERS = {

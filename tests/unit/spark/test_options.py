@@ -162,7 +162,7 @@ for options in (stream, {"uri": "sqlite:///no/such.db", "ledgers": "all"}):
     schema = source.schema()
     source.reader(schema)
     source.streamReader(schema)
-print(*(name for name in sys.modules if name.startswith(("bookkeeper.client.client", "bookkeeper.streams.namespace"))))
+print(*(name for name in sys.modules if name.startswith(("bookkeeper.client.client", "bookkeeper.streams.stream"))))
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == ""

@@ -38,12 +38,12 @@ from bookkeeper.streams.compaction.ledgers import unreferenced
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, TruncatedError
 from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, encode_keyed, is_tombstone, key_of
-from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
-from bookkeeper.streams.start_text import Last, resolved
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.tools.start_text import Last, resolved
 from bookkeeper.streams.topics.members import Node
 from bookkeeper.streams.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives

@@ -22,8 +22,8 @@ from bookkeeper.streams.formats.segment import (
     decode_segment,
     encode_segment,
 )
-from bookkeeper.streams.merge_choice import MergeChoice, MergeRule, joined, mergeable
 from bookkeeper.streams.retention.choice import expired
+from bookkeeper.streams.retention.merge_choice import MergeChoice, MergeRule, joined, mergeable
 
 DAY = 86_400
 DEFAULT = MergeRule.of(MergingPolicy(), None)

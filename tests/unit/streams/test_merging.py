@@ -26,8 +26,8 @@ from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
-from bookkeeper.streams.start_text import Last, resolved
 from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.tools.start_text import Last, resolved
 from bookkeeper.streams.topics.members import Node
 from bookkeeper.streams.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives

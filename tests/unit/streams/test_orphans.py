@@ -5,13 +5,13 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from bookkeeper import Namespace, Orphans, open_namespace
-from bookkeeper.administration.diagnosis import orphans as doctor
+from bookkeeper.doctor.namespaces import orphans as doctor
 from bookkeeper.errors import IncorrectParameterError, NotEnoughBookiesError, NotOwnerError
 from bookkeeper.metadata.orphan_counts import read_counts
 from bookkeeper.metadata.restores import Hold, RestoreRecords
-from bookkeeper.streams.intents import Intent, RecordedLedgers
-from bookkeeper.streams.ledgers import Replication, StreamLedgers
 from bookkeeper.streams.names.allocation import LedgerAllocator
+from bookkeeper.streams.segments.intents import Intent, RecordedLedgers
+from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
 from tests.support.dying_tree import DyingTree, Killed, lives
 
 

@@ -10,8 +10,8 @@ from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import RecordTooLargeError
 from bookkeeper.streams.formats.entry import LARGEST_ENTRY, decode_entry
 from bookkeeper.streams.formats.records import CONTROL, END, LARGEST_PAYLOAD
-from bookkeeper.streams.packing import Entry, EntryPacker, Run
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
+from bookkeeper.streams.writing.packing import Entry, EntryPacker, Run
 
 BATCHES = st.lists(st.tuples(st.lists(st.binary(max_size=60), min_size=1, max_size=30), st.booleans()), max_size=6)
 

@@ -8,11 +8,11 @@ from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import SegmentFormatError, TruncatedError
 from bookkeeper.streams.formats.segment import decode_segment
-from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.names import segments
 from bookkeeper.streams.names.pages import is_page
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.truncation import Truncation
+from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.long_streams import add_segments, publish_batch

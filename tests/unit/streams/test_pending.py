@@ -11,9 +11,9 @@ from bookkeeper.errors import BackpressureError, NotOwnerError, WrongTypeError
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import RecordTooLargeError, StreamClosedError, TxidOrderError
-from bookkeeper.streams.policy import Visibility, WritePolicy
+from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.reading.reader import StreamReader
-from bookkeeper.streams.writer import StreamWriter, open_writer
+from bookkeeper.streams.writing.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
 
 

@@ -20,7 +20,7 @@ from bookkeeper.streams.publishing.marker import (
     decode_marker,
     encode_marker,
 )
-from bookkeeper.streams.segments import StreamState
+from bookkeeper.streams.segments.store import StreamState
 
 NAMES = st.none() | st.sampled_from(["x", "y"])
 MARKERS = st.builds(

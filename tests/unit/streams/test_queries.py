@@ -10,11 +10,11 @@ from bookkeeper.errors import IncorrectParameterError
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, IdleReaderError, StreamEmptyError
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.queries import count_records, first_record, last_record
 from bookkeeper.streams.reading.reader import EARLIEST, Record, StreamReader, TxId
-from bookkeeper.streams.writer import StreamWriter, open_writer
+from bookkeeper.streams.writing.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
 
 TXIDS = [1, 1, 2, 5, 5, 5, 8, 9, 9, 14, 14, 14, 14, 20]

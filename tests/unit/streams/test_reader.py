@@ -12,11 +12,11 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, TruncatedError
 from bookkeeper.streams.formats.segment import SegmentMetadata
-from bookkeeper.streams.packing import EntryPacker
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, Record, RecordBatch, StreamReader, TxId
 from bookkeeper.streams.reading.segment_list import find_start, find_txid, was_removed_empty
-from bookkeeper.streams.writer import StreamWriter, open_writer
+from bookkeeper.streams.writing.packing import EntryPacker
+from bookkeeper.streams.writing.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
 from tests.support.waiting import until
 

@@ -9,12 +9,12 @@ from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.errors import BKError, StreamError
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import snapshot_by_id
-from bookkeeper.streams import abandoned
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.scan import Scan
 from bookkeeper.streams.reading.seek import RangePlanner, ScanOptions
 from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
+from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.offsets import stream_offsets
 

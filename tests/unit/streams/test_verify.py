@@ -12,9 +12,9 @@ from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.entry import decode_entry
 from bookkeeper.streams.formats.records import CONTROL
 from bookkeeper.streams.formats.segment import SegmentMetadata
-from bookkeeper.streams.policy import WritePolicy
+from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.reading.verify import CheckedSegment, check_order, verify_stream
-from bookkeeper.streams.writer import open_writer
+from bookkeeper.streams.writing.writer import open_writer
 from tests.support.segment_store import StoreUnderTest
 
 

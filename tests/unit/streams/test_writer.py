@@ -18,8 +18,8 @@ from bookkeeper.streams.errors import (
 )
 from bookkeeper.streams.formats.entry import decode_entry
 from bookkeeper.streams.formats.records import CONTROL, END_TXID
-from bookkeeper.streams.policy import Visibility, WritePolicy
-from bookkeeper.streams.writer import StreamWriter, open_writer
+from bookkeeper.streams.policies.writing import Visibility, WritePolicy
+from bookkeeper.streams.writing.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
 
 

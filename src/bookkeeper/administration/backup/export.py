@@ -35,7 +35,7 @@ from ...metadata.formats.backup import (
 )
 from ...metadata.scan import StoredLedger
 from ...metadata.walking import AT_ONCE, concurrently
-from ...streams.internal import IDENTIFIER
+from ...streams.names.paths import IDENTIFIER
 from ..progress import Progress, ProgressCallback, ignore
 from .namespaces import read_namespace
 from .stream_copy import open_ledgers

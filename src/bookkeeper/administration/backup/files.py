@@ -23,7 +23,8 @@ from ...client.arguments import wrong_type
 from ...errors import StreamMetadataError
 from ...metadata.formats.backup import BackupError, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
 from ...runtime import Runtime
-from ...streams.internal import DIRECTORY, IDENTIFIER, OFFSETS_TOPIC, decode_topics
+from ...streams.names.paths import IDENTIFIER
+from ...streams.topics.topic import DIRECTORY, OFFSETS_TOPIC, decode_topics
 from .rotation import belongs_to_rotation
 
 LONGEST_LINE = 128 * 1024 * 1024

@@ -31,56 +31,24 @@ from ...metadata.formats.backup import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
 from ...metadata.walking import AT_ONCE, concurrently, gather_bounded
-from ...streams.internal import (
-    DIRECTORY,
-    HEAD,
-    IDENTIFIER,
-    INTENTS,
-    PARTS,
-    RENAMING,
-    SINKS,
-    Binding,
-    LogPaths,
-    PublishState,
-    decode_binding,
-    decode_marker,
-    decode_topics,
-    is_reserved,
-    settings_path,
-)
+from ...streams.formats.binding import HEAD, Binding, decode_binding
+from ...streams.names.discovery import find_namespaces, is_bound, is_stream_root, list_children
+from ...streams.names.federation import PARTS
+from ...streams.names.namespaces import settings_path
+from ...streams.names.naming import is_reserved
+from ...streams.names.paths import IDENTIFIER, RENAMING, LogPaths
+from ...streams.publishing.marker import State as PublishState
+from ...streams.publishing.marker import decode_marker
+from ...streams.publishing.staging import SINKS
+from ...streams.segments.intents import INTENTS
+from ...streams.topics.topic import DIRECTORY, decode_topics
 from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
 ROUNDS = 5
 """How often a backup catches up with changes. Those that it then lacks count as made after the backup."""
 
-_CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
 _CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.offload/[^/]+)/[^/]+)$")
 _NAMED_BY_ID = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
-
-
-def is_bound(node: Node | None) -> bool:
-    return node is not None and node.data.startswith(HEAD)
-
-
-async def _children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
-    """List the children of these metadata nodes, skipping ZooKeeper's and BookKeeper's internal nodes."""
-    paths = []
-    for start in range(0, len(parents), AT_ONCE):
-        batch = parents[start : start + AT_ONCE]
-        for parent, listing in zip(batch, await concurrently(map(tree.children, batch)), strict=True):
-            names = listing.names if listing else ()
-            if "LAYOUT" in names and (layout := await tree.get(f"{parent.rstrip('/')}/LAYOUT")) and layout.data:
-                names = tuple(name for name in names if not _CLUSTER_NODE.fullmatch(name))
-            paths += [f"{parent.rstrip('/')}/{name}" for name in names]
-    return [path for path in paths if path not in ("/zookeeper/config", "/zookeeper/quota")]
-
-
-async def find_namespaces(tree: RecordTree) -> list[str]:
-    """Search the metadata store for stream namespaces, and return their paths."""
-    found, level = [], ["/"]
-    while level := [path for path in await _children(tree, level) if not _is_stream(path)]:
-        found += [path for path, node in zip(level, await tree.get_many(level), strict=True) if is_bound(node)]
-    return found
 
 
 async def select_namespaces(
@@ -114,20 +82,16 @@ async def belongs_to(tree: RecordTree, path: str, uri: str, instance_id: str) ->
     return same_servers and (bound.scheme, bound.path, bound.parameters) == (own.scheme, own.path, own.parameters)
 
 
-def _is_stream(path: str) -> bool:
-    return path.endswith(f"/{IDENTIFIER}")
-
-
 async def _read_below(tree: RecordTree, level: Sequence[str], wanted: Callable[[str], bool] = lambda _: True) -> Nodes:
     """Read the persistent metadata nodes below these paths, level by level, except the subtrees not `wanted`.
 
     Omits nested namespaces, the contents of streams, and the short-lived records of ledgers being created.
     """
     found: Nodes = {}
-    while paths := [*filter(wanted, await _children(tree, level))]:
+    while paths := [*filter(wanted, await list_children(tree, level))]:
         nodes = {path: node for path, node in (await read_nodes(tree, paths)).items() if not is_bound(node)}
         found |= nodes
-        level = [path for path in nodes if not _is_stream(path) and not _CHILDLESS.search(path)]
+        level = [path for path in nodes if not is_stream_root(path) and not _CHILDLESS.search(path)]
     return found
 
 
@@ -172,7 +136,7 @@ class _NamespaceCopy:
         for number in count(1):
             topics = later
             listed = await _read_below(self._tree, [self._path], lambda path: not self._is_shared(path))
-            roots = {path for path in listed if _is_stream(path)}
+            roots = {path for path in listed if is_stream_root(path)}
             known, renaming = set(self._streams), self._renaming()
             for root in sorted(roots - known):
                 name = parent_of(root).removeprefix(f"{self._path}/")
@@ -313,7 +277,7 @@ async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str)
     binding, *rest = nodes
     await tree.make(binding.path)
     await _create_all(tree, {node.path: node.data for node in rest if not _NAMED_BY_ID.match(node.path)})
-    roots = [node for node in rest if _is_stream(node.path)]
+    roots = [node for node in rest if is_stream_root(node.path)]
     created = await tree.get_many([root.path for root in roots])
     new_ids = {(old.path, old.stamp): new.write_id for old, new in zip(roots, created, strict=True) if new is not None}
     renamed = {}

@@ -20,10 +20,11 @@ from ...metadata.identity import RESTORING
 from ...metadata.restores import Hold, RestoreRecords
 from ...metadata.walking import AT_ONCE, concurrently
 from ...runtime import Runtime
+from ...streams.names.discovery import is_bound
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines
-from .namespaces import belongs_to, is_bound, rebound, write_namespace
+from .namespaces import belongs_to, rebound, write_namespace
 
 
 async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> tuple[str | None, tuple[str, ...]]:

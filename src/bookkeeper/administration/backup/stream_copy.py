@@ -17,7 +17,10 @@ from ...errors import BookKeeperError
 from ...metadata.formats.backup import BackupError
 from ...metadata.tree import Node, RecordTree
 from ...metadata.walking import AT_ONCE, gather_bounded
-from ...streams.internal import COMPLETED, RENAMING, LogPaths, Truncation, decode_segment, is_page, settings_path
+from ...streams.formats.segment import Truncation, decode_segment
+from ...streams.names.namespaces import settings_path
+from ...streams.names.pages import is_page
+from ...streams.names.paths import COMPLETED, RENAMING, LogPaths
 
 ATTEMPTS = 1000
 

@@ -10,7 +10,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ...bookie.node.health import read_health
+from ...bookie.host.health import read_health
 from ...client.client import BookKeeper
 from ...client.placement.groups import METADATA_KEY
 from ...client.placement.placement import POLICIES, policy_class

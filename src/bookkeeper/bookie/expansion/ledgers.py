@@ -20,7 +20,7 @@ from ...config import ServerConfiguration
 from ...errors import ConfigurationError, CorruptStorageError, NoWritableLedgerDirError
 from ...runtime import Runtime
 from ..file_names import current
-from ..node.directories import Directories
+from ..host.directories import Directories
 from ..storage.db_storage import DbLedgerStorage
 from ..storage.gc.collector import GarbageCollector
 from ..storage.gc.policy import Pressure

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 
 from ...runtime import Files, Runtime, Workers
 from ..file_names import log_name
-from ..node.copying import compare_files, copy_file
-from ..node.disks import used_share
+from ..host.copying import compare_files, copy_file
+from ..host.disks import used_share
 from ..storage.entry_log.directories import list_logs, stored_sizes
 
 PARTIAL = "moved-log.tmp"

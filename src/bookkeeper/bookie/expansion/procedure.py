@@ -18,12 +18,12 @@ from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie, veri
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import VERSION_FILE, current
-from ..node import dirty
-from ..node.cookies import EXPANDING, copy_marks
-from ..node.directories import Directories
-from ..node.generations import Generations
-from ..node.mounts import check_mounts
-from ..node.validate import check_user, validate
+from ..host import dirty
+from ..host.cookies import EXPANDING, copy_marks
+from ..host.directories import Directories
+from ..host.generations import Generations
+from ..host.mounts import check_mounts
+from ..host.validate import check_user, validate
 from ..repair.lost_files import emptied_directories
 from ..storage.engines import DB, choose_engine
 from ..storage.reserve import Reserve

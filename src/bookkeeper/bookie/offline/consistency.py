@@ -13,7 +13,7 @@ from ...config import ServerConfiguration
 from ...errors import BookieError, CorruptStorageError
 from ...runtime import KeyValueStore, Runtime
 from ..file_names import LEDGERS, LOCATIONS, current
-from ..node.directories import Directories
+from ..host.directories import Directories
 from ..storage.db_storage import directory_options, memory_budget
 from ..storage.engines import SORTED, engine_on_disk
 from ..storage.entry_log.directories import LogDirectories

@@ -19,11 +19,11 @@ from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import NEXT_VERSION_FILE, SUBSTITUTE_PREFIX, VERSION_FILE, current
-from ..node import substitutes
-from ..node.cookies import EXPANDING, LEFT_OVER
-from ..node.directories import Directories
-from ..node.labels import read_labels
-from ..node.mounts import check_mounts
+from ..host import substitutes
+from ..host.cookies import EXPANDING, LEFT_OVER
+from ..host.directories import Directories
+from ..host.labels import read_labels
+from ..host.mounts import check_mounts
 
 
 @dataclass(frozen=True)

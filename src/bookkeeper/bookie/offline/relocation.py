@@ -17,10 +17,10 @@ from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import INSTANCE_PREFIX, SUBSTITUTE_PREFIX, VERSION_FILE, current, is_substitute
-from ..node import copying, dirty, old_files, substitutes
-from ..node.copying import Progress
-from ..node.directories import Directories
-from ..node.failures import find_failed
+from ..host import copying, dirty, old_files, substitutes
+from ..host.copying import Progress
+from ..host.directories import Directories
+from ..host.failures import find_failed
 
 
 async def restore_disk(

@@ -14,8 +14,8 @@ from ...metadata.formats.cookie import encode_cookie, parse_cookie
 from ...runtime import Files
 from ...types import BookieId
 from ..file_names import VERSION_FILE, current
-from ..node.directories import Directories
-from ..node.identity import Identity
+from ..host.directories import Directories
+from ..host.identity import Identity
 
 
 async def rename(files: Files, driver: MetadataDriver, directories: Directories, identity: Identity) -> BookieId | None:

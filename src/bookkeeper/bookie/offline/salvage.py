@@ -9,9 +9,9 @@ from ...config import ServerConfiguration
 from ...metadata.api import MetadataDriver
 from ...runtime import Runtime
 from ...types import BookieId
-from ..node import dirty, old_files, substitutes
-from ..node.directories import Directories
-from ..node.labels import read_labels
+from ..host import dirty, old_files, substitutes
+from ..host.directories import Directories
+from ..host.labels import read_labels
 from ..repair.former_disks import FormerDisk, Owner
 from ..repair.salvage import Rules
 from ..storage.engines import create_storage

@@ -13,8 +13,8 @@ from ...config import ServerConfiguration
 from ...errors import BookieError
 from ...runtime import Runtime
 from ...types import MAX_LEDGER_ID
-from ..node import dirty, fence_marker
-from ..node.directories import Directories
+from ..host import dirty, fence_marker
+from ..host.directories import Directories
 from ..repair.lost_files import damaged_indexes, emptied_directories
 from ..storage.engines import create_storage
 

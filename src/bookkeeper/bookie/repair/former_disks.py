@@ -37,9 +37,9 @@ from ...record_format import RecordFormat
 from ...runtime import NO_SPACE, Files, Runtime, Workers
 from ...types import BookieId
 from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current
-from ..node import copying, old_files
-from ..node.labels import label_in
-from ..node.substitutes import cookie_in, is_temporary
+from ..host import copying, old_files
+from ..host.labels import label_in
+from ..host.substitutes import cookie_in, is_temporary
 from ..storage.index import fences, ledger_data
 from ..storage.index.locations import LocationIndex
 from ..storage.storage import LedgerStorage

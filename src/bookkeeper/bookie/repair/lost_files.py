@@ -19,7 +19,7 @@ from ...config import ServerConfiguration
 from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
 from ..file_names import LABEL_FILE, LEDGERS, LOCATIONS, RESERVED_INODES, VERSION_FILE, current, journal_ids
-from ..node.directories import Directories
+from ..host.directories import Directories
 from ..storage import interleaved
 from ..storage.db_storage import directory_options, memory_budget
 from ..storage.engines import DB, choose_engine, has_database, lost_indexes, remove_stale_catalog

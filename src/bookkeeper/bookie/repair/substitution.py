@@ -24,7 +24,7 @@ from ...quorum.distribution import quorum_coverage, schedule_of
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import current
-from ..node.directories import Directories
+from ..host.directories import Directories
 from ..storage.engines import DB
 from ..storage.entry_log.directories import stored_sizes
 from . import assignment

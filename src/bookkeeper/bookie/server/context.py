@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from ...config import ServerConfiguration
 from ...runtime import Runtime
+from ..host.mode import BookieState
 from ..journal.journals import Journals
 from ..ledgers import LedgerTable
-from ..node.mode import BookieState
 from ..stats import BookieStats
 from ..storage.storage import LedgerStorage
 

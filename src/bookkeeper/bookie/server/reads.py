@@ -23,8 +23,8 @@ from ...protocol.messages import V2, Flags, Status
 from ...protocol.stripe import EVERY_ENTRY
 from ...runtime import Piece
 from ...types import LAST_ADD_CONFIRMED
+from ..host.disks import DiskMonitor
 from ..ledgers import BookieLedger
-from ..node.disks import DiskMonitor
 from ..stats import OpStats
 from .call import Call
 from .connection import READS_BLOCKED, UNWRITABLE, Connection, Server

@@ -15,7 +15,7 @@ from ...protocol.identity import QUESTION, BookieIdentity
 from ...protocol.messages import Status
 from ...runtime import TaskScope
 from ...security.settings import BookieSecurity
-from ..node.disks import DiskMonitor
+from ..host.disks import DiskMonitor
 from .adds import AddPath
 from .call import Call, decode_call
 from .connection import Connection

@@ -15,7 +15,7 @@ import typer
 from ... import Compression, Namespace, StreamReader, StreamWriter, WritePolicy
 from ...errors import BookKeeperError, StreamExistsError
 from ...runtime import Runtime
-from ...streams.internal import DLSN
+from ...streams.dlsn import DLSN
 from ..options import JsonOption, grouped, size_option
 from ..session import Stop, stoppable
 from ..stream.common import NamespaceOptions, StreamName

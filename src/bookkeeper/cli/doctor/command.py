@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from ... import compiled
-from ...administration.diagnosis.operations import DEFAULTS, Diagnosis
+from ...administration.diagnosing import DEFAULTS, Diagnosis
 from ...doctor.wording import duration
 from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ...bookie.file_names import CURRENT
-from ...bookie.node import substitutes
-from ...bookie.node.directories import Directories
+from ...bookie.host import substitutes
+from ...bookie.host.directories import Directories
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError
 from ...runtime.disk.files import RealFiles

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from ...administration import BookieState, Progress, Renamed
-from ...bookie.node.identity import identify
+from ...bookie.host.identity import identify
 from ...errors import ConfigurationError, IllegalOpError
 from ...types import BookieId
 from ..options import JavaForceOption, JsonOption, bookie_ids, duration_option, java_option

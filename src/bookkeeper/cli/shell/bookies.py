@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from ...admin.java_formats import cluster_info, size_text
 from ...administration import Admin, BookieAddress, BookieServiceInfo, BookieState
 from ...errors import BookieNotFoundError
+from ...http_api.java_formats import cluster_info, size_text
 from ..options import JsonOption, java_option
 from ..output import EXIT_USAGE, console, fail, print_json, print_line, print_notice
 from ..session import Access, administer

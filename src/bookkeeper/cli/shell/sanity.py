@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
-from ...bookie.node.identity import identify
+from ...bookie.host.identity import identify
 from ...types import BookieId
 from ..options import JsonOption, duration_option, java_option
 from ..output import console, print_json, print_result

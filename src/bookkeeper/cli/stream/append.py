@@ -19,17 +19,12 @@ import typer
 from ... import Namespace, StreamWriter
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
-from ...streams.internal import (
-    DLSN,
-    LARGEST_PAYLOAD,
-    Headers,
-    InputError,
-    encode_keyed,
-    is_encoding,
-    parse_keyed_line,
-    position_text,
-    refuse_topic,
-)
+from ...streams.dlsn import DLSN, position_text
+from ...streams.formats.keyed import Headers, encode_keyed
+from ...streams.formats.records import LARGEST_PAYLOAD
+from ...streams.formats.text import InputError, is_encoding
+from ...streams.tools.record_lines import parse_keyed_line
+from ...streams.topics.guards import refuse_topic
 from ..append import BadInput, Input, LineSource, TextInput, line_sources, report_end
 from ..options import JsonOption, duration_option, pairs
 from ..output import EXIT_USAGE, activity, counted, fail, print_json

@@ -12,7 +12,7 @@ import typer
 from ... import CheckedSegment, Maintained, Namespace, Orphans
 from ...processes.notification import notify_ready
 from ...runtime import Runtime
-from ...streams.internal import GRACE_SECONDS
+from ...streams.segments.orphans import GRACE_SECONDS
 from ..logs import log_warnings
 from ..options import JsonOption, duration_option
 from ..output import (

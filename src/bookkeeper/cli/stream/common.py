@@ -12,7 +12,9 @@ import typer
 from ... import Compacted, Namespace, open_namespace
 from ...errors import NamespaceNotBoundError
 from ...runtime import Runtime
-from ...streams.internal import DLSN, SegmentFormatError, SegmentMetadata
+from ...streams.dlsn import DLSN
+from ...streams.errors import SegmentFormatError
+from ...streams.formats.segment import SegmentMetadata
 from ..options import DEFAULT_NAMESPACE, NamespaceOption
 from ..output import EXIT_USAGE, activity, counted, execute, fail, print_json, print_notice, print_table
 from ..session import Access, open_session

@@ -8,15 +8,11 @@ import typer
 
 from ... import Namespace, Retained, StreamInfo, StreamSchema
 from ...runtime import Runtime
-from ...streams.internal import (
-    SegmentMetadata,
-    StreamManager,
-    Usage,
-    position_text,
-    refuse_partition,
-    refuse_topic,
-    stream_usage,
-)
+from ...streams.dlsn import position_text
+from ...streams.formats.segment import SegmentMetadata
+from ...streams.tools.management import StreamManager
+from ...streams.topics.guards import refuse_partition, refuse_topic
+from ...streams.topics.usage import Usage, stream_usage
 from ..options import ForceOption, JsonOption
 from ..output import confirm, confirm_on_terminal, counted, date_text, print_json, print_line, print_notice, print_table
 from .common import (

@@ -18,17 +18,10 @@ from ... import EndOfStreamError, Namespace, Record, StreamReader
 from ...client.opening import Opening
 from ...errors import IncorrectParameterError
 from ...runtime import Runtime
-from ...streams.internal import (
-    FORMS,
-    Last,
-    StartAt,
-    json_line,
-    keyed_line,
-    parse_start,
-    resolved,
-    value_line,
-    warn_of_partitions,
-)
+from ...streams.reading.starts import StartAt
+from ...streams.tools.record_lines import json_line, keyed_line, value_line
+from ...streams.tools.start_text import FORMS, Last, parse_start, resolved
+from ...streams.topics.guards import warn_of_partitions
 from ..output import EXIT_USAGE, activity, counted, fail, failing_on, print_notice
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName

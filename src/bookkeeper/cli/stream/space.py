@@ -7,9 +7,9 @@ from collections.abc import Awaitable
 from contextlib import suppress
 
 from ... import Namespace, Retained
-from ...administration.diagnosis.holders import obstacles
+from ...doctor.namespaces.holders import obstacles
 from ...errors import BookKeeperError
-from ...streams.internal import Usage, stream_usage
+from ...streams.topics.usage import Usage, stream_usage
 from ..output import human_bytes, one_line, print_notice
 
 MEASURE_SECONDS = 10.0

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from ...bookie.file_names import INSTANCE_PREFIX
-from ...bookie.node.disk_report import OLD_FILES, OTHER
-from ...bookie.node.health import Health
+from ...bookie.host.disk_report import OLD_FILES, OTHER
+from ...bookie.host.health import Health
 from ...metadata.bookie_records import DiskReport
 from ...types import BookieId
 from ..findings import Finding, Severity

@@ -12,11 +12,11 @@ from operator import attrgetter
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.store import Table
-from ...streams.compaction_policy import CompactionPolicy
 from ...streams.formats.keyed import KeyedRecord
 from ...streams.formats.segment import SegmentMetadata, Truncation
-from ...streams.intents import INTENTS, Intent
-from ...streams.tags import ledger_ids
+from ...streams.policies.compaction import CompactionPolicy
+from ...streams.segments.intents import INTENTS, Intent
+from ...streams.segments.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
 from ..world.world import EPOCH_MS
 from .history import Violation

@@ -16,7 +16,7 @@ from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.store import Record, Table
 from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ...streams.names.pages import segment_records
-from ...streams.tags import ledger_ids
+from ...streams.segments.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
 from .history import Violation
 from .metadata_states import MetadataChecker

@@ -10,7 +10,7 @@ import asyncio
 import errno
 import random
 
-from ...bookie.node.exit_code import ExitCode
+from ...bookie.host.exit_code import ExitCode
 from ...bookie.storage.entry_log.format import HEADER_SIZE
 from .nemesis import Nemesis
 from .plan import Fault, Group, Target, fault

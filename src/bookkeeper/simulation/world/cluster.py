@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any
 
 from ...bookie.bookie import Bookie
-from ...bookie.node.directories import Directories
-from ...bookie.node.exit_code import ExitCode
+from ...bookie.host.directories import Directories
+from ...bookie.host.exit_code import ExitCode
 from ...bookie.repair.peers import Peers
 from ...client.client import BookKeeper, connect
 from ...config import ClientConfiguration, ServerConfiguration

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from ...streams.internal import Offloaded
+from ...streams.retention.offloaded import Offloaded
 
 
 @dataclass(frozen=True, slots=True)

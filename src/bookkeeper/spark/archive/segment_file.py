@@ -25,22 +25,12 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from ... import Codec, SchemaError, StreamSchema
-from ...streams.internal import (
-    CODEC,
-    RAW_PAYLOAD,
-    ROW,
-    SEGMENT,
-    SUMS,
-    DataType,
-    Offloaded,
-    arrow_type,
-    check_storable,
-    chunk_rows,
-    decode_rows,
-    open_copy,
-    opened,
-    struct_of,
-)
+from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, ROW, SEGMENT, SUMS, chunk_rows, open_copy, opened
+from ...streams.retention.offloaded import Offloaded
+from ...streams.rows.arrow import decode_rows
+from ...streams.rows.evolution import check_storable
+from ...streams.rows.types import DataType, struct_of
+from ...streams.rows.vectors import arrow_type
 from ..errors import ArchiveError
 from ..files import make_directory, make_durable, open_files, publish, setting, sync_file
 from .sums import RowSums

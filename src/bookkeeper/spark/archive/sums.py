@@ -8,7 +8,7 @@ import google_crc32c
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ...streams.internal import RAW_PAYLOAD
+from ...streams.archive.parquet import RAW_PAYLOAD
 
 NUMBERS = ("entry_id", "slot", "txid", "sequence_id")
 BYTES = ("payload", "key")

@@ -20,7 +20,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
-from ...streams.internal import leaves, stream_offsets
+from ...streams.rows.types import leaves
+from ...streams.topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import join, location_of, make_directory, open_files, publish, sync_file
 from ..options import ReadOptions

@@ -25,7 +25,12 @@ from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.types import StructType
 
 from ... import EpochConflictError, Namespace, PublishKey, StreamSchema
-from ...streams.internal import DataType, Marker, PublishState, Topics, arrow_schema, arrow_type
+from ...streams.publishing.marker import Marker
+from ...streams.publishing.marker import State as PublishState
+from ...streams.rows.arrow import arrow_schema
+from ...streams.rows.types import DataType
+from ...streams.rows.vectors import arrow_type
+from ...streams.topics.catalog import Topics
 from .. import zones
 from ..errors import JobError, OptionError, from_spark
 from ..files import locate, reach

@@ -24,19 +24,12 @@ from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
 from ...metadata.walking import gather_bounded
 from ...runtime.api import Runtime
 from ...runtime.real import RealRuntime
-from ...streams.internal import (
-    COLUMNS,
-    DLSN,
-    LOWER_BOUND,
-    RAW_PAYLOAD,
-    Offloaded,
-    SegmentMetadata,
-    Stream,
-    Topics,
-    Truncation,
-    compacted_error,
-    open_copy,
-)
+from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, open_copy
+from ...streams.dlsn import DLSN, LOWER_BOUND
+from ...streams.formats.segment import SegmentMetadata, Truncation
+from ...streams.retention.offloaded import Offloaded, compacted_error
+from ...streams.stream import Stream
+from ...streams.topics.catalog import Topics
 from ..archive.segment_file import archive, file_name, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ...streams.internal import DLSN, open_copy, row_groups
+from ...streams.archive.parquet import open_copy, row_groups
+from ...streams.dlsn import DLSN
 from ..archive.ranges import ArchivedRange
 from ..files import setting
 from .records import TYPES

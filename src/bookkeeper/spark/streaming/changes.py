@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 
 from ... import StreamSchema
-from ...streams.internal import RangePlanner, Topics, changes, struct_of
+from ...streams.reading.seek import RangePlanner
+from ...streams.rows.evolution import changes
+from ...streams.rows.types import struct_of
+from ...streams.topics.catalog import Topics
 from ..errors import SourceChangedError, StreamLossError
 from .offsets import Offset
 from .stream_options import StreamOptions

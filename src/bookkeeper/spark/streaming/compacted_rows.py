@@ -15,7 +15,10 @@ import pyarrow as pa
 
 from ... import CorruptEntryError, Namespace
 from ...errors import BKError, StreamNotFoundError
-from ...streams.internal import CompactedSegment, Focus, SegmentMetadata, Stream
+from ...streams.formats.segment import SegmentMetadata
+from ...streams.names.windows import Focus
+from ...streams.reading.compacted import CompactedSegment
+from ...streams.stream import Stream
 from ..planning import EntryRange
 from ..reading import RangeReader, ReadStats
 from ..session import namespace_session

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import pyarrow as pa
 
-from ...streams.internal import SegmentMetadata
+from ...streams.formats.segment import SegmentMetadata
 from ...types import MAX_LEDGER_ID
 from ..bounds import ALL, Bounds
 from ..where import Condition, Read, parse_conditions

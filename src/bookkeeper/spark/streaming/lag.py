@@ -11,7 +11,7 @@ from typing import Any
 
 from ... import Namespace
 from ...errors import StreamNotFoundError
-from ...streams.internal import DLSN
+from ...streams.dlsn import DLSN
 from .offsets import STREAMS, Offset
 
 

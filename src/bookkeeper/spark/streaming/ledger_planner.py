@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...client.client import BookKeeper
 from ...errors import NoSuchLedgerOnMetadataError
-from ...streams.internal import DLSN
+from ...streams.dlsn import DLSN
 from ..bounds import ALL
 from ..planning import EntryRange, Snapshot, cut, partitioned, snapshot_by_id
 from .admission import Backlog, entry_shares

@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from ...streams.internal import DLSN, FirstEntryPosition, legacy_tag, with_own_ledger
+from ...streams.dlsn import DLSN
+from ...streams.formats.first_entry import FirstEntryPosition, legacy_tag, with_own_ledger
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 

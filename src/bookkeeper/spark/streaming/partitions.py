@@ -11,7 +11,7 @@ from pyspark.sql.datasource import InputPartition
 
 if TYPE_CHECKING:
     from ... import StreamSchema
-    from ...streams.internal import SegmentMetadata
+    from ...streams.formats.segment import SegmentMetadata
     from ..archive.ranges import ArchivedRange
     from ..bounds import Bounds
     from ..planning import EntryRange

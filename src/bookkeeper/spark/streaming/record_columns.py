@@ -10,7 +10,8 @@ import numpy as np
 import pyarrow as pa
 
 from ... import KeyedRecord
-from ...streams.internal import KeyedColumns, RecordColumns, buffers, split_keyed
+from ...streams.formats import buffers
+from ...streams.formats.columns import KeyedColumns, RecordColumns, split_keyed
 from .partitions import SegmentSlice
 from .subscription import topic_partition
 

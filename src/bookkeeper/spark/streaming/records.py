@@ -22,7 +22,7 @@ from pyspark.sql.types import (
 )
 
 from ... import CorruptEntryError
-from ...streams.internal import HEADERS, decode_block_columns, decode_columns
+from ...streams.formats.columns import HEADERS, decode_block_columns, decode_columns
 from ..errors import OptionError
 from ..options import check_columns
 from ..pieces import EntryRun

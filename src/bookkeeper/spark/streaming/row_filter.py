@@ -18,7 +18,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from ...streams.internal import DataType
+from ...streams.rows.types import DataType
 from ..errors import OptionError
 from ..where import NAME, Condition
 from ..zones import zone_named

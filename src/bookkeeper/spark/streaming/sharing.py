@@ -14,7 +14,10 @@ from typing import NamedTuple
 
 from ...errors import BookKeeperError
 from ...metadata.walking import gather_bounded
-from ...streams.internal import DLSN, Layout, RangePlanner, SegmentRange, Snapshot, Survivors
+from ...streams.dlsn import DLSN
+from ...streams.formats.segment import Survivors
+from ...streams.reading.ranges import Layout, SegmentRange, Snapshot
+from ...streams.reading.seek import RangePlanner
 from ..planning import AT_ONCE
 from .admission import Backlog, Cost, Limits, entry_shares, record_shares
 from .offsets import Positions

@@ -19,7 +19,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from ...streams.internal import DLSN, SegmentFormatError
+from ...streams.dlsn import DLSN
+from ...streams.errors import SegmentFormatError
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 from ..option_table import OptionValues

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from ... import SchemaError, StreamSchema
-from ...streams.internal import OFFSETS_TOPIC, DataType, changes, leaves, merge
+from ...streams.rows.evolution import changes, merge
+from ...streams.rows.types import DataType, leaves
+from ...streams.topics.topic import OFFSETS_TOPIC
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import ReadOptions, check_columns, listed_columns

@@ -13,20 +13,14 @@ from itertools import compress, groupby
 from ... import EARLIEST, Namespace, Record, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
-from ...streams.internal import (
-    DLSN,
-    END,
-    History,
-    RangePlanner,
-    SegmentMetadata,
-    SegmentRange,
-    Snapshot,
-    Stream,
-    Survivors,
-    Topics,
-    find_time,
-    verifiable,
-)
+from ...streams.dlsn import DLSN
+from ...streams.formats.first_entry import verifiable
+from ...streams.formats.segment import SegmentMetadata, Survivors
+from ...streams.reading.history import END, History
+from ...streams.reading.ranges import SegmentRange, Snapshot
+from ...streams.reading.seek import RangePlanner, find_time
+from ...streams.stream import Stream
+from ...streams.topics.catalog import Topics
 from ..archive.ranges import ArchivedRange, pack_archived
 from ..bounds import ALL
 from ..errors import OptionError

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from ...streams.internal import InvalidTopicError, check_topic_name, is_topic_name
+from ...streams.topics.errors import InvalidTopicError
+from ...streams.topics.topic import check_topic_name, is_topic_name
 from ..errors import OptionError
 from ..option_table import OptionValues
 

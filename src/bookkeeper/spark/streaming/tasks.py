@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark import TaskContext
 
 from ...errors import StreamNotFoundError
-from ...streams.internal import Offloaded
+from ...streams.retention.offloaded import Offloaded
 from .. import zones
 from ..archive.ranges import ArchivedRange
 from ..errors import plain_errors

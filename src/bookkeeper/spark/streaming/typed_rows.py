@@ -19,7 +19,9 @@ from pyspark.sql.types import StructField, StructType
 
 from ... import SchemaError, StreamSchema
 from ...errors import NamespaceNotBoundError
-from ...streams.internal import DataType, decode_rows, merge, struct_of
+from ...streams.rows.arrow import decode_rows
+from ...streams.rows.evolution import merge
+from ...streams.rows.types import DataType, struct_of
 from ..errors import OptionError
 from ..options import check_columns
 from ..rows import gathered

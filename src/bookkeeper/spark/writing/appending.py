@@ -13,7 +13,8 @@ from collections.abc import Collection, Sequence
 
 from ... import Codec, Compression, Namespace, RecordTooLargeError, StreamWriter, WritePolicy
 from ...errors import BookKeeperError, NotOwnerError, StreamConflictError
-from ...streams.internal import LARGEST_PAYLOAD, LargeRecord, split_at_large
+from ...streams.formats.records import LARGEST_PAYLOAD
+from ...streams.writing.packing import LargeRecord, split_at_large
 from .large_records import allows_large
 from .record_encoder import RecordEncoder, make_keyed, topic_of
 from .tasks import Batch, Rows, TaskResult, check_txids, refuse_missing, too_large

@@ -12,7 +12,11 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from ...streams.internal import FIELDS, HEADER_SIZE, LARGEST_PAYLOAD, UNSTAMPED, Int64s, buffers
+from ...streams.formats import buffers
+from ...streams.formats.buffers import Int64s
+from ...streams.formats.columns import FIELDS
+from ...streams.formats.records import HEADER_SIZE, LARGEST_PAYLOAD
+from ...streams.publishing.drafts import UNSTAMPED
 
 MIN_BULK_BYTES = 64 << 10
 """The minimum size of a column that is encoded in bulk. Smaller ones are buffered record by record."""

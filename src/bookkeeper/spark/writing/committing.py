@@ -22,18 +22,14 @@ from typing import NamedTuple
 
 from ... import EpochConflictError, Namespace, PublishKey, SegmentDraft, TxidOrderError
 from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError, StreamNotFoundError
-from ...streams.internal import (
-    DLSN,
-    DataType,
-    Decision,
-    Publisher,
-    PublishState,
-    Stream,
-    decide,
-    run_path,
-    sink_path,
-    stream_name,
-)
+from ...streams.dlsn import DLSN
+from ...streams.names.naming import stream_name
+from ...streams.publishing.marker import Decision, decide
+from ...streams.publishing.marker import State as PublishState
+from ...streams.publishing.publisher import Publisher
+from ...streams.publishing.staging import run_path, sink_path
+from ...streams.rows.types import DataType
+from ...streams.stream import Stream
 from ..errors import JobError
 from .merging import Drafts, merge_small
 from .record_encoder import check_schema, make_keyed

@@ -36,7 +36,7 @@ def read_fingerprint(checkpoint: str | None, batch: int) -> str | None:
         return None
     import pyarrow as pa
 
-    from ...streams.internal import Location, LocationError
+    from ...streams.archive.location import Location, LocationError
 
     try:
         location = Location.parse(checkpoint)

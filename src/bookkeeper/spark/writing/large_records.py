@@ -10,7 +10,10 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from ... import Namespace, RecordTooLargeError
-from ...streams.internal import LARGEST_PAYLOAD, Topic, largest_record, lowest_level, number
+from ...streams.formats.records import LARGEST_PAYLOAD
+from ...streams.topics.configs import largest_record, number
+from ...streams.topics.members import lowest_level
+from ...streams.topics.topic import Topic
 from .bodies import lengths_of
 from .record_fields import Column
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from ... import Namespace, SegmentDraft, WritePolicy
 from ...errors import BookKeeperError
-from ...streams.internal import MAX_RECORDS
+from ...streams.formats.segment import MAX_RECORDS
 from .sink_options import MergePolicy
 from .tasks import BEAT_SECONDS, ENTRY_BYTES
 

@@ -15,17 +15,12 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from ... import Namespace
-from ...streams.internal import (
-    Origin,
-    Topic,
-    TopicExistsError,
-    TopicNotFoundError,
-    Topics,
-    TopicState,
-    buffers,
-    check_topic_name,
-    encode_rows,
-)
+from ...streams.formats import buffers
+from ...streams.rows.arrow import encode_rows
+from ...streams.topics.catalog import Topics
+from ...streams.topics.errors import TopicExistsError, TopicNotFoundError
+from ...streams.topics.topic import Origin, Topic, check_topic_name
+from ...streams.topics.topic import State as TopicState
 from ..errors import OptionError
 from .record_fields import Column, Fields
 

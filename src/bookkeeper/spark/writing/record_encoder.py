@@ -17,7 +17,13 @@ from itertools import repeat
 import numpy as np
 
 from ... import Codec, Namespace, SchemaError
-from ...streams.internal import NEWEST, DataType, Stream, Topic, buffers, encode_keyed, join_keyed
+from ...streams.formats import buffers
+from ...streams.formats.columns import join_keyed
+from ...streams.formats.keyed import encode_keyed
+from ...streams.names.windows import NEWEST
+from ...streams.rows.types import DataType
+from ...streams.stream import Stream
+from ...streams.topics.topic import Topic
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .record_fields import Column, Fields

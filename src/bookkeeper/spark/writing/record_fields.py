@@ -10,7 +10,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from ...streams.internal import DataType, Headers, Topic, buffers, encode_rows
+from ...streams.formats import buffers
+from ...streams.formats.keyed import Headers
+from ...streams.rows.arrow import encode_rows
+from ...streams.rows.types import DataType
+from ...streams.topics.topic import Topic
 from ..errors import OptionError
 from ..streaming.typed_rows import METADATA
 from ..zones import instants

@@ -24,7 +24,10 @@ import google_crc32c
 import numpy as np
 
 from ... import Namespace, TruncatedError
-from ...streams.internal import DLSN, Marker, PublishState, Stream
+from ...streams.dlsn import DLSN
+from ...streams.publishing.marker import Marker
+from ...streams.publishing.marker import State as PublishState
+from ...streams.stream import Stream
 
 log = logging.getLogger(__name__)
 

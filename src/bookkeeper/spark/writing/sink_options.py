@@ -8,7 +8,10 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from ... import Compression
-from ...streams.internal import DataType, InvalidTopicError, check_storable, check_topic_name, struct_of
+from ...streams.rows.evolution import check_storable
+from ...streams.rows.types import DataType, struct_of
+from ...streams.topics.errors import InvalidTopicError
+from ...streams.topics.topic import check_topic_name
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import client_configuration, client_settings

@@ -33,7 +33,12 @@ from ... import (
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
 from ...runtime.tasks import TaskScope
-from ...streams.internal import END_TXID, DataType, Marker, PublishState, run_path, sink_path, stream_name
+from ...streams.formats.records import END_TXID
+from ...streams.names.naming import stream_name
+from ...streams.publishing.marker import Marker
+from ...streams.publishing.marker import State as PublishState
+from ...streams.publishing.staging import run_path, sink_path
+from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .bodies import bodies, can_encode_in_bulk
 from .large_records import allows_large

@@ -10,9 +10,9 @@ import math
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
-from ..compaction_policy import CompactionPolicy
 from ..dlsn import DLSN
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..policies.compaction import CompactionPolicy
 from ..reading.segment_list import retained
 from ..reading.starts import CLOCK_TXIDS
 

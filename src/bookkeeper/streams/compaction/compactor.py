@@ -26,17 +26,17 @@ from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
 from ...metadata.walking import gather_bounded
 from ..clock import Reading
-from ..compaction_policy import CompactionPolicy
 from ..context import NamespaceContext
 from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
-from ..merge_choice import BUDGET_SHARE, MergeChoice, MergeRule, Run, mergeable, unmeasured
 from ..names.logs import LogRecords
+from ..policies.compaction import CompactionPolicy
 from ..reading.history import History
 from ..reading.queries import last_record
 from ..reading.segment_list import retained
 from ..retention import paging
+from ..retention.merge_choice import BUDGET_SHARE, MergeChoice, MergeRule, Run, mergeable, unmeasured
 from ..retention.policies import LAST_GRACE
 from ..retention.truncation import Truncation
 from .choice import Choice

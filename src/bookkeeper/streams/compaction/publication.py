@@ -18,14 +18,14 @@ from ...client.writer import LedgerWriter
 from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
 from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
 from ..formats.segment import SegmentMetadata
-from ..intents import RecordedLedgers
-from ..ledgers import StreamLedgers
 from ..names.logs import LogRecords
 from ..names.segments import CODEC, SegmentList
 from ..reading.segment_list import retained
 from ..retention import paging
 from ..retention.mark import Mark, load_mark
 from ..retention.truncation import MAX_ATTEMPTS
+from ..segments.intents import RecordedLedgers
+from ..segments.ledgers import StreamLedgers
 from .ledgers import Leftovers
 
 UNPUBLISHED = -1

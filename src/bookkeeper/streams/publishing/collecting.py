@@ -17,7 +17,7 @@ from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflic
 from ...metadata.tree import Delete
 from ..context import NamespaceContext
 from ..errors import StagingLostError
-from ..ledgers import marked_with
+from ..segments.ledgers import marked_with
 from .marker import Marker, State
 from .publisher import Publisher
 from .staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path

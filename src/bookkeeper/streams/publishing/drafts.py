@@ -16,8 +16,8 @@ from ..dlsn import DLSN
 from ..errors import EndOfStreamError, TxidOrderError
 from ..formats.records import END_TXID
 from ..formats.segment import MAX_RECORDS, SegmentMetadata
-from ..segments import StreamState, next_number, start_sequence_id
-from ..tags import ledger_ids
+from ..segments.store import StreamState, next_number, start_sequence_id
+from ..segments.tags import ledger_ids
 
 UNSTAMPED = 0
 """The stored transaction id of records that get theirs when they are published."""

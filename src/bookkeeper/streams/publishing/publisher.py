@@ -39,7 +39,7 @@ from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError
 from ..names.lock import LogLock
-from ..recovery import recover_stream
+from ..segments.recovery import recover_stream
 from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker

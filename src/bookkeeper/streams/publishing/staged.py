@@ -18,7 +18,6 @@ from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
-from ..arguments import checked_batch
 from ..clock import ClusterClock
 from ..errors import (
     CorruptEntryError,
@@ -30,9 +29,10 @@ from ..errors import (
 )
 from ..formats.entry import decode_entry
 from ..formats.records import END_TXID, LARGEST_PAYLOAD
-from ..ledgers import StreamLedgers, marked_with
-from ..packing import Entry, EntryPacker, LargeRecord, split_at_large
-from ..policy import WritePolicy
+from ..policies.writing import WritePolicy
+from ..segments.ledgers import StreamLedgers, marked_with
+from ..writing.arguments import checked_batch
+from ..writing.packing import Entry, EntryPacker, LargeRecord, split_at_large
 from .drafts import UNSTAMPED, SegmentDraft
 from .staging import add_token, beat, open_run, token_path
 

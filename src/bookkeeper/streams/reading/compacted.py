@@ -17,7 +17,7 @@ from ..dlsn import DLSN
 from ..formats.blocks import Block, decode_block
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
-from ..segments import SegmentStore
+from ..segments.store import SegmentStore
 from .search import decode_stored
 
 Blocks = AsyncGenerator[Block, None]

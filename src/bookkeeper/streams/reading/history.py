@@ -26,8 +26,8 @@ from ..names.windows import NEWEST, Focus, Window, omits_older
 from ..retention.mark import Mark, read_mark
 from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
-from ..segments import SegmentStore
-from ..tags import first_unseen, has_issuer
+from ..segments.store import SegmentStore
+from ..segments.tags import first_unseen, has_issuer
 from .compacted import CompactedSegment, Original, Regrouping, originals
 from .search import decode_stored, find_in_ledger
 from .segment_list import after, lacks_number, numbered, retained, still_retained, version_of

@@ -21,7 +21,7 @@ from ..errors import CorruptEntryError
 from ..formats.blocks import Block, decode_block
 from ..formats.entry import decode_entry
 from ..formats.segment import SegmentMetadata
-from ..tags import tagged_in
+from ..segments.tags import tagged_in
 from .history import visible_end
 from .search import decode_stored
 

@@ -14,7 +14,7 @@ from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import ALL, Window, omits_newer, omits_older
-from ..tags import check_position
+from ..segments.tags import check_position
 from .compacted import Original
 from .history import END, History, visible_end
 from .reader import StreamReader

@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ..dlsn import DLSN, position_text
-from ..first_entry import legacy_tag, verifiable, with_own_ledger
+from ..formats.first_entry import legacy_tag, verifiable, with_own_ledger
 from ..formats.segment import SegmentMetadata, Survivors
 from ..retention.offloaded import Offloaded
-from ..tags import is_from_other_history, ledger_ids
+from ..segments.tags import is_from_other_history, ledger_ids
 from .segment_list import first_retained
 
 

@@ -16,11 +16,11 @@ from typing import Any, Self
 
 from ...client.arguments import check_integer
 from ...errors import IncorrectParameterError, NotOwnerError, StreamNotFoundError
-from ..abandoned import Abandoned
 from ..dlsn import DLSN
 from ..errors import EndOfStreamError, IdleReaderError
-from ..segments import SegmentStore
-from ..tags import is_reached
+from ..segments.abandoned import Abandoned
+from ..segments.store import SegmentStore
+from ..segments.tags import is_reached
 from .buffer import Batches, Cursor, Pause, Prefetcher
 from .history import History
 from .locks import ReaderLocks

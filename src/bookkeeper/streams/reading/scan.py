@@ -19,8 +19,8 @@ from ..formats.records import END, END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
-from ..segments import segments_from
-from ..tags import issued
+from ..segments.store import segments_from
+from ..segments.tags import issued
 from .compacted import originals
 from .history import History, StillOpen
 from .lost import LostRecords, lost_entries, lost_ledger, salvage

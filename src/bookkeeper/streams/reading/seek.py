@@ -25,18 +25,18 @@ from ...errors import (
 )
 from ...metadata.walking import gather_bounded
 from .. import archive
-from ..abandoned import Abandoned
-from ..arguments import epoch_ms
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import CorruptEntryError, TruncatedError
-from ..first_entry import legacy_tag, verifiable
+from ..formats.first_entry import legacy_tag, verifiable
 from ..formats.records import END_TXID
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..names import windows
 from ..names.windows import ALL, Focus, Window, omits_newer
 from ..retention.offloaded import Offloaded, with_copies
-from ..segments import segments_from
-from ..tags import check_position, first_unseen, follows_purged_anchor, issued
+from ..segments.abandoned import Abandoned
+from ..segments.store import segments_from
+from ..segments.tags import check_position, first_unseen, follows_purged_anchor, issued
+from ..writing.arguments import epoch_ms
 from .history import END, History, StillOpen, visible_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .records import Record, batch_type

@@ -8,8 +8,8 @@ from itertools import pairwise
 
 from ..dlsn import DLSN
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
-from ..segments import segments_from, start_sequence_id
-from ..tags import tagged_in
+from ..segments.store import segments_from, start_sequence_id
+from ..segments.tags import tagged_in
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from ..formats.segment import SegmentMetadata
 from ..names.lock import LogLock
 from ..names.paths import LogPaths
 from ..names.windows import omits_newer
-from ..tags import check_position, issued
+from ..segments.tags import check_position, issued
 from .starts import EARLIEST, checked_position
 
 

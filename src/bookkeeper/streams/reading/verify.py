@@ -19,7 +19,7 @@ from ..formats.blocks import decode_block
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..names.windows import Focus
-from ..segments import SegmentStore
+from ..segments.store import SegmentStore
 from .search import decode_stored
 
 MAX_FINDINGS = 100

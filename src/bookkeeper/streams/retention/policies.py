@@ -22,11 +22,11 @@ from typing import Any, TypeVar
 from ...client.placement.groups import BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError, StreamMetadataError
 from ...types import DigestType
-from ..compaction_policy import CompactionPolicy, MergingPolicy
 from ..formats.codec import Compression
 from ..formats.keyed import Codec
-from ..ledgers import Replication
-from ..policy import Visibility, WritePolicy
+from ..policies.compaction import CompactionPolicy, MergingPolicy
+from ..policies.writing import Visibility, WritePolicy
+from ..segments.ledgers import Replication
 from .choice import MIN_KEPT, RetentionMode, RetentionPolicy
 
 P = TypeVar("P", CompactionPolicy, MergingPolicy)

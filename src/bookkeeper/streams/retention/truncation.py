@@ -26,12 +26,12 @@ from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, encode_segment
 from ..formats.segment import Truncation as Marking
-from ..ledgers import LedgerCheck, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import CODEC, SegmentList
 from ..names.windows import ALL, Focus, omits_newer
-from ..tags import issued, tagged_in
+from ..segments.ledgers import LedgerCheck, stores
+from ..segments.tags import issued, tagged_in
 from .ages import with_safe_times, with_sighting
 from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 from .mark import Mark, load_mark

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ...errors import NotFoundError
-from ..namespace import Namespace
+from ..operations import Streams
 from .acls import OPERATIONS, WILDCARD, Acl, AclFilter, Acls, InvalidAclError, Operation, PatternType, read_stored
 from .credentials import (
     CREDENTIALS_LEVEL,
@@ -46,7 +46,7 @@ def check_effective(acl: Acl) -> None:
 class AclAdmin:
     """The ACLs that brokers enforce on Kafka clients. Each change is atomic."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self._namespace = namespace
         self._store = Acls(namespace)
 
@@ -90,7 +90,7 @@ class StoredUser(NamedTuple):
 class UserAdmin:
     """The users that log in to the brokers with a stored password. Those in a broker's users file are not included."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self._namespace = namespace
         self._store = Credentials(namespace)
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from ...errors import InvalidArgumentError, StreamMetadataError
 from ...record_format import RecordFormat, Style
-from ..namespace import Namespace
+from ..operations import Streams
 from .errors import OldBrokerError, TopicError, TopicLimitError
 from .hosts import is_range, parse_range
 from .members import old_brokers
@@ -202,7 +202,7 @@ class AclFilter(NamedTuple):
 class Acls:
     """The ACLs of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/acls"
         self._namespace = namespace
         self._record = _AclRecord(namespace.context.tree, self.path, StoredAcls())

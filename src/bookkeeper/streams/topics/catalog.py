@@ -24,7 +24,7 @@ from ...metadata.tree import Check, Node, Operation, Write
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..names.namespaces import NamespaceSettings
-from ..namespace import Namespace
+from ..operations import Streams
 from ..reading.starts import EARLIEST
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
@@ -98,7 +98,7 @@ Along = Callable[[Mapping[str, Topic], Mapping[str, Topic]], Awaitable[Sequence[
 class Topics:
     """The topics of a namespace. All calls raise `StreamMetadataError` and the errors of the metadata store."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/topics"
         self.factors = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
         """The declared replication factors by topic id."""

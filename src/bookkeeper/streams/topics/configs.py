@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from ..compaction_policy import CompactionPolicy
-from ..policy import WritePolicy
+from ..policies.compaction import CompactionPolicy
+from ..policies.writing import WritePolicy
 from ..retention import policies
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import INHERITING, MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy

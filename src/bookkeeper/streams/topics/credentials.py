@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ...errors import InvalidArgumentError, StreamMetadataError
 from ...metadata.tree import Check
 from ...record_format import RecordFormat, Style
-from ..namespace import Namespace
+from ..operations import Streams
 from .errors import TopicError, TopicLimitError
 from .tables import SharedValue
 from .topic import DIRECTORY
@@ -93,7 +93,7 @@ _FORMAT = RecordFormat(
 class Credentials(SharedValue[ByUser]):
     """The credentials of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/credentials", {})
         self._updating = asyncio.Lock()
 

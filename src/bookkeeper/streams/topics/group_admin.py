@@ -17,10 +17,10 @@ from typing import Literal
 
 from ...errors import IncorrectParameterError, NotOwnerError, UnsafeOperationError
 from ...metadata.walking import gather_bounded
-from ..arguments import epoch_ms
-from ..namespace import Namespace
+from ..operations import Streams
 from ..reading.seek import find_offset_at_time
 from ..stream import Stream
+from ..writing.arguments import epoch_ms
 from .catalog import CONCURRENT_STREAMS, LOCK_SECONDS, Topics
 from .errors import GroupNotFoundError
 from .groups import (
@@ -71,7 +71,7 @@ class GroupInfo:
 class GroupAdmin:
     """The Kafka consumer groups of a namespace. No call needs a running broker."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self._namespace = namespace
         self._catalog = Topics(namespace)
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from ...errors import StreamMetadataError
 from ...metadata.walking import concurrently
 from ..errors import TruncatedError
-from ..namespace import Namespace
+from ..operations import Streams
 from .catalog import Topics
 from .topic import OFFSETS_TOPIC
 
@@ -174,7 +174,7 @@ class Replayed(NamedTuple):
     first_segment: int | None
 
 
-async def replay(namespace: Namespace, stream: str) -> Replayed:
+async def replay(namespace: Streams, stream: str) -> Replayed:
     """Rebuild the groups in one partition of the offsets topic. Raises `StreamMetadataError` and a reader's errors."""
     groups: dict[str, StoredGroup] = {}
     parts: list[bytes] | None = None
@@ -197,7 +197,7 @@ async def replay(namespace: Namespace, stream: str) -> Replayed:
     return Replayed(groups, size, first_segment)
 
 
-async def read_groups(namespace: Namespace, group_id: str | None = None) -> dict[str, StoredGroup]:
+async def read_groups(namespace: Streams, group_id: str | None = None) -> dict[str, StoredGroup]:
     """Return all consumer groups by name, or only the one named, from the bookies. Changes nothing.
 
     The newest commit may be missing for about 50 ms, or after a broker's death until another broker takes over.
@@ -210,7 +210,7 @@ async def read_groups(namespace: Namespace, group_id: str | None = None) -> dict
     return dict(sorted(item for groups in found for item in groups.items() if group_id in (None, item[0])))
 
 
-async def _read_partition(namespace: Namespace, stream: str) -> dict[str, StoredGroup]:
+async def _read_partition(namespace: Streams, stream: str) -> dict[str, StoredGroup]:
     for _ in range(READ_ATTEMPTS - 1):
         try:
             return (await replay(namespace, stream)).groups

@@ -13,7 +13,7 @@ from ...errors import BookKeeperError, StreamMetadataError
 from ...metadata.walking import gather_bounded
 from ...record_format import RecordFormat, Style
 from ..errors import StreamEmptyError
-from ..namespace import Namespace
+from ..operations import Streams
 from ..stream import Stream
 from .tables import SharedValue
 from .topic import DIRECTORY, Topic
@@ -36,7 +36,7 @@ _FORMAT = RecordFormat(_Record, "growths of topics", Style.COMPACT, StreamMetada
 class Growths(SharedValue[_Record]):
     """The growths of a namespace's topics."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/growths", _Record([]))
         self._namespace = namespace
 

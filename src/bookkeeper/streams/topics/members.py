@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from ...errors import StreamMetadataError
 from ...record_format import RecordFormat
-from ..namespace import Namespace
+from ..operations import Streams
 from .errors import OldBrokerError
 from .topic import DIRECTORY
 
@@ -69,7 +69,7 @@ def age_rank(path: str) -> str:
     return path[-SEQUENCE_DIGITS:]
 
 
-async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = None) -> dict[int, Node]:
+async def read_brokers(namespace: Streams, known: Mapping[int, Node] | None = None) -> dict[int, Node]:
     """Return the running brokers by node id, oldest first. Pass an earlier result as `known` to save reads.
 
     If an id is registered twice, the older registration wins, unless both have the same address, as after a restart.
@@ -92,17 +92,17 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     return brokers
 
 
-async def old_brokers(namespace: Namespace, level: int = 1) -> list[Node]:
+async def old_brokers(namespace: Streams, level: int = 1) -> list[Node]:
     """Return the registered brokers below a feature level; by default, those of release 0.2.0."""
     return [node for node in (await read_brokers(namespace)).values() if node.level < level]
 
 
-async def lowest_level(namespace: Namespace) -> int:
+async def lowest_level(namespace: Streams) -> int:
     """Return the feature level that all registered brokers have."""
     return min((node.level for node in (await read_brokers(namespace)).values()), default=LEVEL)
 
 
-async def exclude_old_brokers(namespace: Namespace, feature: str, level: int = 1, *, dry_run: bool = False) -> None:
+async def exclude_old_brokers(namespace: Streams, feature: str, level: int = 1, *, dry_run: bool = False) -> None:
     """Permanently keep brokers below a feature level from starting, before enabling a feature that they lack.
 
     Idempotent. Raises `OldBrokerError` while one is registered (spec broker §6.4). With `dry_run`, only checks that.

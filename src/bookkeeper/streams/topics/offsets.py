@@ -11,7 +11,7 @@ from ...errors import StreamNotFoundError
 from ...metadata.id_blocks import BLOCK_BITS
 from ...metadata.walking import gather_bounded
 from ..formats.segment import SegmentMetadata, Truncation
-from ..namespace import Namespace
+from ..operations import Streams
 from ..reading.history import History
 from ..reading.segment_list import has_gap, with_offsets
 from ..stream import Stream
@@ -87,7 +87,7 @@ async def end_of_epoch(history: History, segments: Sequence[SegmentMetadata], ep
     return found if earlier is None else min(found, earlier)
 
 
-async def resume_offset(namespace: Namespace, stream: str, committed: CommittedOffset, epoch: int) -> int:
+async def resume_offset(namespace: Streams, stream: str, committed: CommittedOffset, epoch: int) -> int:
     """Return the offset at which a consumer group resumes, normally the committed one. If a metadata restore lost
     records that it had consumed, return the first lost offset, because new records reuse those offsets."""
     if committed.leader_epoch >= epoch:
@@ -102,24 +102,24 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
     return min(committed.offset, end)
 
 
-async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
+async def stream_offsets(namespace: Streams, stream: str) -> Offsets:
     """Return the start and end offset of a partition's stream. Raises `StreamNotFoundError` and read errors."""
     history = (await Stream.load(namespace.context, stream)).history
     segments = await history.with_sequence_ids(await history.ends())
     return Offsets(await start_offset(history, segments), await end_offset(history, segments))
 
 
-async def partition_offsets(namespace: Namespace, topic: Topic) -> list[Offsets]:
+async def partition_offsets(namespace: Streams, topic: Topic) -> list[Offsets]:
     """Return the start and end offset of each partition, in order. Raises `StreamNotFoundError` and read errors."""
     return await gather_bounded(lambda stream: stream_offsets(namespace, stream), topic.streams, CONCURRENT_STREAMS)
 
 
-async def group_lag(namespace: Namespace, group: StoredGroup) -> dict[TopicPartition, Lag]:
+async def group_lag(namespace: Streams, group: StoredGroup) -> dict[TopicPartition, Lag]:
     """Return a consumer group's lag in each existing partition for which the group has committed an offset."""
     return (await groups_lag(namespace, {"": group}))[""]
 
 
-async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) -> dict[str, dict[TopicPartition, Lag]]:
+async def groups_lag(namespace: Streams, groups: Mapping[str, StoredGroup]) -> dict[str, dict[TopicPartition, Lag]]:
     """Return each consumer group's lag in the existing partitions it has committed to. Each partition is read once."""
     topics = await Topics(namespace).stored()
     commits: dict[TopicPartition, dict[str, CommittedOffset]] = {}
@@ -160,7 +160,7 @@ class Progress(NamedTuple):
     member: StoredMember | None
 
 
-async def group_progress(namespace: Namespace, group: StoredGroup) -> list[Progress]:
+async def group_progress(namespace: Streams, group: StoredGroup) -> list[Progress]:
     """Return a consumer group's committed offset, lag and assigned member per partition. Covers its assigned partitions
     and every topic in which it has committed an offset. Raises the same errors as `stream_offsets`."""
     lags, owners, topics = await group_lag(namespace, group), group.owners, await Topics(namespace).stored()

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from ...errors import StreamMetadataError
 from ...metadata.tree import EphemeralNode
 from ...record_format import RecordFormat
-from ..namespace import Namespace
+from ..operations import Streams
 from .members import age_rank
 from .topic import DIRECTORY
 
@@ -41,7 +41,7 @@ _FORMAT = RecordFormat(BrokerReport, "broker report", error=StreamMetadataError)
 class BrokerReports:
     """The reports of a namespace's brokers. All calls raise `MetadataError`."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/reports"
         self._tree = namespace.context.tree
 

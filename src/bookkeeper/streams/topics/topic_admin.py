@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import UnsafeOperationError
-from ..namespace import Namespace
+from ..operations import Streams
 from .catalog import Topics
 from .configs import checked_configs
 from .errors import TopicExistsError, TopicNotFoundError
@@ -51,7 +51,7 @@ class TopicInfo:
 class TopicAdmin:
     """The Kafka topics of a namespace. No call needs a running broker."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Streams) -> None:
         self._namespace = namespace
         self._catalog = Topics(namespace)
 
@@ -177,7 +177,7 @@ class TopicAdmin:
         return topic
 
 
-def topic_not_found(namespace: Namespace, name: str) -> TopicNotFoundError:
+def topic_not_found(namespace: Streams, name: str) -> TopicNotFoundError:
     return TopicNotFoundError(f"there is no topic {name} in {namespace.path}; see `bookkeeper topic list`")
 
 

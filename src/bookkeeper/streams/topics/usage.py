@@ -11,7 +11,7 @@ from typing import Any
 
 from ...errors import BookKeeperError, MetadataStoreError, StreamMetadataError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
-from ..namespace import Namespace
+from ..operations import Streams
 from ..space import REASONS, StreamSpace, measure
 from ..stream import Stream
 from .catalog import Topics
@@ -57,7 +57,7 @@ class Usage:
         return {"total": self.total, **self.by_reason, "held_by": self.held_by, "exact": self.exact}
 
 
-async def stream_usage(namespace: Namespace, name: str) -> Usage:
+async def stream_usage(namespace: Streams, name: str) -> Usage:
     """Measure one stream."""
     name, topic = namespace.context.logs.paths(name).name, None
     with suppress(StreamMetadataError):  # streams work without the topic list
@@ -68,7 +68,7 @@ async def stream_usage(namespace: Namespace, name: str) -> Usage:
 
 
 async def topic_usage(
-    namespace: Namespace, topics: Sequence[Topic], seconds: float | None = None, streams: Sequence[str] = ()
+    namespace: Streams, topics: Sequence[Topic], seconds: float | None = None, streams: Sequence[str] = ()
 ) -> list[Usage]:
     """Measure topics, and then further `streams`, for at most `seconds`."""
     found = [Usage(namespace.path, each.name, each) for each in topics]
@@ -80,7 +80,7 @@ async def topic_usage(
     return found
 
 
-async def namespace_usage(namespace: Namespace, seconds: float | None = None) -> list[Usage]:
+async def namespace_usage(namespace: Streams, seconds: float | None = None) -> list[Usage]:
     """Measure all topics and other streams, and return the largest first."""
     topics = [each for each in (await Topics(namespace).stored()).values() if each.partitions]
     partitions = {name for each in topics for name in each.streams}
@@ -88,7 +88,7 @@ async def namespace_usage(namespace: Namespace, seconds: float | None = None) ->
     return sorted(await topic_usage(namespace, topics, seconds, others), key=lambda each: (-each.total, each.name))
 
 
-async def _fill(namespace: Namespace, work: Sequence[tuple[Usage, str, int]], seconds: float | None) -> None:
+async def _fill(namespace: Streams, work: Sequence[tuple[Usage, str, int]], seconds: float | None) -> None:
     catalog = Topics(namespace)
 
     async def add(usage: Usage, name: str, partition: int) -> None:

@@ -11,9 +11,9 @@ from typing import TypeVar
 
 from ....administration.context import require_cluster
 from ....bookie.file_names import LEDGERS, LOCATIONS, VERSION_FILE, current
-from ....bookie.node.directories import Directories
-from ....bookie.node.identity import Identity, identify
-from ....bookie.node.mounts import check_mounts
+from ....bookie.host.directories import Directories
+from ....bookie.host.identity import Identity, identify
+from ....bookie.host.mounts import check_mounts
 from ....bookie.repair.assignment import has_bookie
 from ....bookie.storage.index_files.catalog import CATALOG
 from ....config import ServerConfiguration

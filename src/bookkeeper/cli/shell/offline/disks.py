@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from ....bookie.file_names import current
-from ....bookie.node import substitutes
-from ....bookie.node.directories import Directories
+from ....bookie.host import substitutes
+from ....bookie.host.directories import Directories
 from ....bookie.offline import relocation
 from ....bookie.offline.salvage import Salvaged, salvage
 from ....config import ServerConfiguration

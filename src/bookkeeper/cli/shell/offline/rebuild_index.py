@@ -10,9 +10,9 @@ from itertools import filterfalse
 from typing import Annotated
 
 from ....bookie.file_names import LEDGERS
-from ....bookie.node import fence_marker
-from ....bookie.node.directories import Directories
-from ....bookie.node.mounts import check_mounts
+from ....bookie.host import fence_marker
+from ....bookie.host.directories import Directories
+from ....bookie.host.mounts import check_mounts
 from ....bookie.offline.consistency import index_roots, opened, options_of, require_databases
 from ....bookie.repair import ledger_index
 from ....bookie.repair.assignment import has_bookie

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from ....bookie.file_names import VERSION_FILE, current
-from ....bookie.node.cookies import check_cookies
+from ....bookie.host.cookies import check_cookies
 from ....bookie.offline.renaming import rename
 from ....config import ServerConfiguration
 from ....errors import InvalidCookieError

@@ -13,9 +13,9 @@ import cramjam
 import google_crc32c
 from kafka.record.memory_records import MemoryRecords
 
-from ....broker.codec import Decoder, encode_frame
+from ....broker.encoding.codec import Decoder, encode_frame
 from ....broker.errors import Code
-from ....broker.messages import KEYS, VERSIONS, Api, Message, find_api
+from ....broker.network.messages import KEYS, VERSIONS, Api, Message, find_api
 from ....protocol.protobuf import varint
 from ....runtime import Runtime
 

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ....broker.errors import Code
-from ....broker.messages import Message
+from ....broker.network.messages import Message
 from ...checkers.history import Violation
 from .client import RETRIABLE, Address, KafkaClient, KafkaRecord, encode_batch, produce_request, produce_result
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from ....broker.errors import Code
-from ....broker.messages import Message
+from ....broker.network.messages import Message
 from ...checkers.history import Violation
 from .client import RETRIABLE, KafkaClient
 

@@ -7,9 +7,9 @@ import math
 import random
 from functools import partial
 
-from ....broker.batches import compress
+from ....broker.encoding.batches import compress
 from ....broker.errors import Code
-from ....broker.messages import Message
+from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ....streams.formats.keyed import KeyedRecord
 from ...checkers.history import Violation

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 from ....broker import Broker, BrokerConfiguration
 from ....broker.errors import Code
-from ....broker.messages import Message
+from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream

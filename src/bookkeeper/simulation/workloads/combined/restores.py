@@ -24,7 +24,7 @@ from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
-from ....streams.segments import start_sequence_id
+from ....streams.segments.store import start_sequence_id
 from ....types import BookieId
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker

@@ -26,7 +26,7 @@ from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
 from ....streams.names.namespaces import CLUSTER, bind
 from ....streams.namespace import Namespace
-from ....streams.tags import ledger_ids
+from ....streams.segments.tags import ledger_ids
 from ....streams.topics import Topics
 from ...checkers.compaction import LONG_GRACE
 from ...checkers.history import Violation

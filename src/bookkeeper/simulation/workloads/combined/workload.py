@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from ....bookie.node.exit_code import ExitCode
+from ....bookie.host.exit_code import ExitCode
 from ....bookie.storage.gc.punching import PUNCHED
 from ....client.client import BookKeeper
 from ....client.recovery import LENGTH_UNKNOWN

@@ -19,10 +19,10 @@ from ....errors import BookKeeperError, StreamStateError
 from ....streams.dlsn import DLSN
 from ....streams.errors import EndOfStreamError, TruncatedError
 from ....streams.namespace import Namespace
-from ....streams.policy import WritePolicy
+from ....streams.policies.writing import WritePolicy
 from ....streams.publishing.marker import PublishKey
 from ....streams.reading.reader import EARLIEST, Record
-from ....streams.writer import StreamWriter
+from ....streams.writing.writer import StreamWriter
 from ..simulation import Simulation
 from ..streams.base import machine_of
 from .base import MAX_CRASHES, SMALL_TRANSACTIONS, Preset

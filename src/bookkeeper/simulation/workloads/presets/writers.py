@@ -21,9 +21,9 @@ from ....errors import BackpressureError, BookKeeperError, NotEnoughBookiesError
 from ....streams.dlsn import DLSN
 from ....streams.errors import EndOfStreamError
 from ....streams.namespace import Namespace
-from ....streams.policy import Visibility, WritePolicy
+from ....streams.policies.writing import Visibility, WritePolicy
 from ....streams.reading.reader import Record, StreamReader
-from ....streams.writer import StreamWriter
+from ....streams.writing.writer import StreamWriter
 from ..simulation import SHORT_TIMEOUTS, Simulation
 from .base import CLUSTER_FAULTS, Preset
 

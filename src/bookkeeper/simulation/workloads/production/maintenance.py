@@ -9,7 +9,7 @@ from typing import Any
 
 from ....autorecovery.renames import Renaming
 from ....bookie.file_names import VERSION_FILE, current
-from ....bookie.node import substitutes
+from ....bookie.host import substitutes
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....runtime.waiting.rate_limit import RateLimit

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from ....autorecovery.manual import Recovery, ledgers_of, remove_cookie
 from ....autorecovery.repair import repair_with
 from ....autorecovery.unrecoverable import Unrecoverable
-from ....bookie.node.disk_report import OTHER
+from ....bookie.host.disk_report import OTHER
 from ....client.client import BookKeeper
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ....streams.internal import buffers
+from ....streams.formats import buffers
 from ...zones import INSTANT, instants
 from .conversion import converter, is_numeric, skipped_time
 

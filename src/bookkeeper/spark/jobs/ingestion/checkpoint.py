@@ -26,7 +26,7 @@ from typing import Any
 import google_crc32c
 from pyarrow import fs
 
-from ....streams.internal import Marker
+from ....streams.publishing.marker import Marker
 from ...errors import JobError
 from ...files import make_directory, publish, reach, sync_file
 from .query_checkpoint import query_id, stored_files

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv
 
-from ....streams.internal import buffers
+from ....streams.formats import buffers
 from .csv_dialect import Dialect
 
 _LF, _CR = b"\n\r"

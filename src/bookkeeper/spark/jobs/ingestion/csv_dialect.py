@@ -15,7 +15,7 @@ from functools import cached_property
 from itertools import dropwhile
 from typing import NamedTuple
 
-from ....streams.internal import MAX_ROW_BYTES, InputError, long_row
+from ....streams.formats.text import MAX_ROW_BYTES, InputError, long_row
 from .reader_options import ReaderOptions
 
 DELIMITERS = ",\t;|"

@@ -14,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ....streams.internal import NOT_UTF8, InputError, blocks, buffers, count_lines, take
+from ....streams.formats import buffers
+from ....streams.formats.text import NOT_UTF8, InputError, blocks, count_lines, take
 from . import csv_blocks
 from .csv_dialect import Dialect, Row, Table, detect, has_only_names, looks_like_data, looks_like_header
 from .reader_options import ReaderOptions

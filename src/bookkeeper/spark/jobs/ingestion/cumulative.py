@@ -16,7 +16,7 @@ from heapq import nlargest
 import google_crc32c
 import numpy as np
 
-from ....streams.internal import Int64s
+from ....streams.formats.buffers import Int64s
 from ...errors import JobError
 from .listing import Listing
 from .rule import INGESTED_STATES, UNSETTLED, Delivery, FileRecord, FileState, Rule, record_of

@@ -18,7 +18,9 @@ from pyspark.sql import SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from ....errors import BookKeeperError
-from ....streams.internal import LARGEST_PAYLOAD, buffers, is_utf8
+from ....streams.formats import buffers
+from ....streams.formats.records import LARGEST_PAYLOAD
+from ....streams.formats.text import is_utf8
 from ...errors import JobError
 from ...streaming.record_columns import LATEST_MS
 from ...writing.sink_options import SinkOptions

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_schema, from_arrow_type
 
 from .... import StreamSchema
-from ....streams.internal import arrow_schema
+from ....streams.rows.arrow import arrow_schema
 from ...errors import JobError
 from ..running import map_tasks, parallelism, task_rows
 from . import direct, native

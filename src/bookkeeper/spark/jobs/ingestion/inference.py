@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ....streams.internal import buffers
+from ....streams.formats import buffers
 from . import casting
 from .conversion import CODE, NON_FINITE, NUMBER, fits_double, parse_time
 from .json_rows import Number

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from itertools import chain, islice
 from typing import Any
 
-from ....streams.internal import MAX_ROW_BYTES, NOT_UTF8, InputError, lines, long_row, peek
+from ....streams.formats.text import MAX_ROW_BYTES, NOT_UTF8, InputError, lines, long_row, peek
 from .reader_options import ReaderOptions
 
 JsonRow = tuple[int, bytes, Any, str | None]

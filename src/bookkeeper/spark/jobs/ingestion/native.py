@@ -13,7 +13,8 @@ from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, TimestampType
 
-from ....streams.internal import arrow_type, wide_encoding_of
+from ....streams.formats.text import wide_encoding_of
+from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError, plain_errors
 from ...files import locate
 from ...typed import stored_type

@@ -12,7 +12,8 @@ import pyarrow.parquet as pq
 from pyspark.sql.pandas.types import from_arrow_type
 
 from .... import SchemaError
-from ....streams.internal import arrow_type, merge
+from ....streams.rows.evolution import merge
+from ....streams.rows.vectors import arrow_type
 from ...errors import OptionError
 from ...typed import stored_type
 

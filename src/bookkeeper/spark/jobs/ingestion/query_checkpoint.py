@@ -6,7 +6,7 @@ import json
 
 from pyarrow import fs
 
-from ....streams.internal import Marker
+from ....streams.publishing.marker import Marker
 from ...errors import JobError
 from ...files import locate
 from .listing import spark_log

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from math import inf
 
-from ....streams.internal import is_encoding
+from ....streams.formats.text import is_encoding
 from ...errors import OptionError
 from ...values import choice, flag, number, seconds, size
 

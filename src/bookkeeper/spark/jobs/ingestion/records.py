@@ -10,7 +10,7 @@ from pyspark.sql import Column, DataFrame, Observation
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.types import BinaryType, NumericType, StringType
 
-from ....streams.internal import LARGEST_PAYLOAD
+from ....streams.formats.records import LARGEST_PAYLOAD
 from ...errors import JobError, OptionError
 from ...streaming.record_columns import LATEST_MS
 from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT

@@ -17,7 +17,7 @@ from functools import cached_property
 from posixpath import basename, dirname
 from typing import NamedTuple
 
-from ....streams.internal import Int64s
+from ....streams.formats.buffers import Int64s
 from .listing import Listing, SourceFile
 from .scanning import Scanner
 from .survey import AFTER_HOLE, BANNER_LINES, HEAD_DIGITS, Mark, Part, Prefix, Probes, Resume, Survey

@@ -19,13 +19,13 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from ....streams.internal import (
+from ....streams.formats import buffers
+from ....streams.formats.buffers import Int64s
+from ....streams.formats.text import (
     MAX_ROW_BYTES,
     NOT_UTF8,
     InputError,
-    Int64s,
     blocks,
-    buffers,
     compression_of,
     decoded,
     is_utf8,

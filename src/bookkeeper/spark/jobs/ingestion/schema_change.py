@@ -15,7 +15,9 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
 from .... import SchemaError, StreamSchema
-from ....streams.internal import DataType, changes, encode_rows, leaves, merge, struct_of
+from ....streams.rows.arrow import encode_rows
+from ....streams.rows.evolution import changes, merge
+from ....streams.rows.types import DataType, leaves, struct_of
 from ...errors import JobError, plain_errors
 from ...typed import spark_type, stored_type
 from .records import data_columns

@@ -15,7 +15,8 @@ from typing import NamedTuple
 import google_crc32c
 import numpy as np
 
-from ....streams.internal import MAX_ROW_BYTES, Int64s, count_lines, long_row
+from ....streams.formats.buffers import Int64s
+from ....streams.formats.text import MAX_ROW_BYTES, count_lines, long_row
 from .csv_blocks import regular_quotes
 from .csv_rows import CsvLayout
 from .json_rows import JsonLayout

@@ -10,7 +10,7 @@ from typing import Any
 
 import fastavro
 
-from ....streams.internal import DataType
+from ....streams.rows.types import DataType
 from .columns import STRING
 from .logical_types import Field, Shape, list_field, logical_field, map_field, struct_field
 

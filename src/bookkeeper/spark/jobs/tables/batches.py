@@ -10,7 +10,8 @@ from typing import NamedTuple
 from pyroaring import BitMap64
 
 from .... import SchemaError
-from ....streams.internal import DataType, changes, leaves, struct_of
+from ....streams.rows.evolution import changes
+from ....streams.rows.types import DataType, leaves, struct_of
 from ...errors import OptionError
 from ...streaming.partitions import Partition
 from .columns import (

@@ -14,7 +14,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from .... import SchemaError
-from ....streams.internal import DataType, array_of, arrow_type, leaves, map_of, merge, struct_of
+from ....streams.rows.evolution import merge
+from ....streams.rows.types import DataType, array_of, leaves, map_of, struct_of
+from ....streams.rows.vectors import arrow_type
 
 Path = tuple[str, ...]
 """The names that lead to a nested column. Those within arrays and maps are `element`, `key` and `value`."""

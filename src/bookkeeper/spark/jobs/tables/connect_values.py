@@ -9,7 +9,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-from ....streams.internal import DataType
+from ....streams.rows.types import DataType
 from .conversions import Convert
 from .logical_types import Field, Shape, list_field, logical_field, map_field, struct_field
 

@@ -14,7 +14,8 @@ from typing import Any
 import pyarrow as pa
 
 from .... import SchemaError
-from ....streams.internal import DataType, arrow_type
+from ....streams.rows.types import DataType
+from ....streams.rows.vectors import arrow_type
 from ..ingestion.conversion import converter, parse_time
 from ..ingestion.json_rows import Number, json_text
 from .columns import (

@@ -16,7 +16,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from .... import SchemaError, StreamSchema
-from ....streams.internal import DataType, arrow_type, decode_rows, struct_of
+from ....streams.rows.arrow import decode_rows
+from ....streams.rows.types import DataType, struct_of
+from ....streams.rows.vectors import arrow_type
 from ...errors import JobError
 from ...streaming.subscription import topic_partition
 from .columns import (

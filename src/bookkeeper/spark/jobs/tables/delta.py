@@ -23,7 +23,9 @@ from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 from deltalake.transaction import AddAction, RemoveAction
 
-from ....streams.internal import DataType, Location, arrow_type
+from ....streams.archive.location import Location
+from ....streams.rows.types import DataType
+from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError
 from ...files import locate, setting
 from .columns import changed_types, column_type, fields_of, overlap, retyped, schema_of, with_fields

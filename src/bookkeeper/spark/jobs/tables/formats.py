@@ -12,7 +12,7 @@ import pyarrow as pa
 from pyroaring import BitMap64
 
 from ....errors import BookKeeperError
-from ....streams.internal import DataType
+from ....streams.rows.types import DataType
 from .columns import Path
 from .plan import PartitionBy
 from .storage import Storage

@@ -26,7 +26,7 @@ from pyiceberg.table.update.snapshot import ExpireSnapshots
 from pyiceberg.transforms import parse_transform
 from pyiceberg.typedef import Record
 
-from ....streams.internal import DataType
+from ....streams.rows.types import DataType
 from ...errors import JobError, OptionError
 from .columns import Path, column_type
 from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, CommitConflictError, DataFile, FileLayout, TableFormat

@@ -13,7 +13,7 @@ from pyiceberg.table import Transaction
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.types import ListType, MapType, NestedField
 
-from ....streams.internal import DataType, struct_of
+from ....streams.rows.types import DataType, struct_of
 from ...errors import OptionError
 from .columns import Path, changed_types, column_type, fields_of, schema_of, walk, with_fields
 

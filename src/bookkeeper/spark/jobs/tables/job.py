@@ -16,7 +16,11 @@ from pyspark.sql import SparkSession
 
 from .... import Namespace, SchemaError
 from ....errors import BookieRequestError, BookKeeperError
-from ....streams.internal import DataType, TopicNotFoundError, Topics, arrow_type, parse_columns
+from ....streams.rows.ddl import parse_columns
+from ....streams.rows.types import DataType
+from ....streams.rows.vectors import arrow_type
+from ....streams.topics.catalog import Topics
+from ....streams.topics.errors import TopicNotFoundError
 from ...errors import JobError, OptionError, ReplicasUnavailableError, StreamLossError, is_outage
 from ...session import Connected, namespace_session
 from ...streaming.subscription import Subscription

@@ -20,7 +20,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from ....streams.internal import DataType, array_of, arrow_type, map_of, struct_of
+from ....streams.rows.types import DataType, array_of, map_of, struct_of
+from ....streams.rows.vectors import arrow_type
 from ..ingestion.json_rows import Number
 from .columns import (
     EXACT_IN_DOUBLE,

@@ -8,7 +8,7 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, NamedTuple
 
-from ....streams.internal import DataType, array_of, map_of, struct_of
+from ....streams.rows.types import DataType, array_of, map_of, struct_of
 from .columns import STRING
 from .conversions import DAY, Convert, microseconds
 

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ....streams.internal import DataType, arrow_type, struct_of
+from ....streams.rows.types import DataType, struct_of
+from ....streams.rows.vectors import arrow_type
 from .columns import (
     DELETED,
     PARTITION,

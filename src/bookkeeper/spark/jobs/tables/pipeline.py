@@ -13,7 +13,7 @@ from dataclasses import replace
 from pyarrow import fs
 
 from .... import Namespace
-from ....streams.internal import DataType
+from ....streams.rows.types import DataType
 from ...errors import OptionError
 from ...files import locate, reach
 from ...session import Connected

@@ -12,7 +12,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, json_format, messag
 from google.protobuf.descriptor import FieldDescriptor as Kind
 from google.protobuf.message import DecodeError
 
-from ....streams.internal import DataType, array_of, map_of, struct_of
+from ....streams.rows.types import DataType, array_of, map_of, struct_of
 from .logical_types import Shape
 
 Field = tuple[DataType, Callable[[Any], Any]]

@@ -13,7 +13,10 @@ from typing import Any, NamedTuple
 from .... import Namespace, StreamSchema
 from ....errors import BookKeeperError
 from ....metadata.walking import gather_bounded
-from ....streams.internal import DLSN, Stream, Topics, is_topic_name
+from ....streams.dlsn import DLSN
+from ....streams.stream import Stream
+from ....streams.topics.catalog import Topics
+from ....streams.topics.topic import is_topic_name
 from ...planning import AT_ONCE
 from ...session import Connected
 from ...streaming.changes import report_loss

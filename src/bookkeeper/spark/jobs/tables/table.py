@@ -19,7 +19,7 @@ from typing import Any
 
 from pyroaring import BitMap64
 
-from ....streams.internal import DataType, leaves, struct_of
+from ....streams.rows.types import DataType, leaves, struct_of
 from ...errors import JobError, OptionError
 from . import layout
 from .columns import DELETED, HEADERS, HEADERS_TYPE, RECORD_COLUMNS, STRING, walk

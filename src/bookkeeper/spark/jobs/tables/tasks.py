@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyroaring import BitMap64
 
-from ....streams.internal import struct_of
+from ....streams.rows.types import struct_of
 from ...errors import JobError
 from ...streaming.partitions import Partition
 from ...streaming.stream_options import StreamOptions

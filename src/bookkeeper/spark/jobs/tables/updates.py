@@ -22,7 +22,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyroaring import BitMap64
 
-from ....streams.internal import arrow_type, struct_of
+from ....streams.rows.types import struct_of
+from ....streams.rows.vectors import arrow_type
 from .columns import (
     DELETED,
     HEADERS,

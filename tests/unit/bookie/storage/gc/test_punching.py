@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bookkeeper.bookie.node import copying
-from bookkeeper.bookie.node.copying import copy_file, size_of
-from bookkeeper.bookie.node.old_files import incoming
+from bookkeeper.bookie.host import copying
+from bookkeeper.bookie.host.copying import copy_file, size_of
+from bookkeeper.bookie.host.old_files import incoming
 from bookkeeper.bookie.storage import reader
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.bookie.storage.entry_log import format as fmt

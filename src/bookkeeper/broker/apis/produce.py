@@ -1,0 +1,170 @@
+"""Kafka's Produce and InitProducerId APIs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+
+from ...errors import BookKeeperError
+from ...streams.topics.acls import Operation, ResourceType
+from ..access.authorizer import TOPIC
+from ..encoding import wire
+from ..encoding.batches import Decompressor, ProducedBatch, parse_batch, producer_of
+from ..errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
+from ..memory import Pool
+from ..network.connection import Reply
+from ..network.messages import Message, Request
+from ..network.pacing import ELEMENTS_PER_ITERATION
+from ..partitions.partition import Partition, Partitions, Shared
+from ..stats import Traffic
+from .redirects import Redirects
+from .retries import RETRIABLE, Attempt, ExpectedRetries
+
+WORK_PER_ITERATION = 4 << 20
+BATCH_WORK, RECORD_WORK = 8192, 64
+"""Work is counted in bytes. After `WORK_PER_ITERATION`, it yields to the event loop."""
+
+_UNWRITABLE = RETRIABLE | {Code.POLICY_VIOLATION}
+"""The errors of an append that are the partition's fault, not the batch's. The last is that of a sealed stream."""
+
+
+class _Produce:
+    """A Produce request in flight. It responds once every partition has a result."""
+
+    __slots__ = ("access", "body", "failure", "outstanding", "reply", "request", "response", "size", "topics")
+
+    def __init__(self, request: Request[wire.ProduceRequest], reply: Reply) -> None:
+        self.request = request
+        self.body = request.body
+        self.access = request.access
+        self.reply = reply
+        self.topics: list[Message] = []
+        self.response: Message = {"responses": self.topics}
+        self.outstanding = 1
+        self.size = 0
+        self.failure: KafkaError | None = None
+
+    def finish_one(self) -> None:
+        self.outstanding -= 1
+        if self.outstanding:
+            return
+        if self.body["acks"]:
+            self.reply(self.response)
+        elif self.failure is None:
+            self.reply(None)
+        else:  # the only way to tell a producer that expects no response
+            self.reply(CloseConnection(f"a request with acks=0 failed: {self.failure.error_code.name} {self.failure}"))
+
+
+class ProducerApis:
+    """Handlers for Produce and InitProducerId. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
+
+    def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
+        self._shared = shared
+        self._partitions = partitions
+        self._pool = pool
+        self._traffic = traffic
+        self._wall_ms = shared.runtime.wall_ms
+        self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
+        self._retries = ExpectedRetries(shared.runtime.now)
+        self._redirects = Redirects(shared.runtime, shared.cluster)
+        self._work = 0
+
+    def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
+        """Handle Produce. If the request is large, return an async function that processes the rest of it, which the
+        caller must await before starting the connection's next request."""
+        steps = self._steps(_Produce(request, reply))
+        return partial(self._finish_steps, steps) if next(steps, False) else None
+
+    async def _finish_steps(self, steps: Iterator[bool]) -> None:
+        await self._pool.until_free()
+        for _ in steps:
+            await asyncio.sleep(0)
+            await self._pool.until_free()
+
+    def _steps(self, produce: _Produce) -> Iterator[bool]:
+        for number, topic in enumerate(produce.body["topic_data"], 1):
+            if not number % ELEMENTS_PER_ITERATION:
+                yield True
+            results: list[Message] = []
+            produce.topics.append({"name": topic["name"], "partition_responses": results})
+            for data in topic["partition_data"]:
+                if self._work >= WORK_PER_ITERATION:
+                    self._work = 0
+                    yield True
+                results.append(self._queue(produce, topic["name"], data["index"], data["records"] or b""))
+        produce.finish_one()
+
+    def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
+        """Validate and enqueue a batch. Return its partition response, which is filled in when the append completes."""
+        result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
+        before, (producer_id, epoch, sequence) = decompressor.output_bytes, producer_of(data)
+        attempt = self._retries.arrived((name, index, producer_id, epoch), sequence, produce.request.connected_at)
+        try:
+            produce.access.check(Operation.WRITE, TOPIC, name)
+            partition = self._partitions.get(name, index)
+            self._check(produce)
+            largest = self._shared.cluster.largest_record
+            batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
+        except KafkaError as error:
+            self._fail(produce, result, attempt, error)
+            return result
+        finally:
+            produce.size += (size := len(data) + decompressor.output_bytes - before)
+            self._work += size + BATCH_WORK
+        self._work += RECORD_WORK * batch.record_count
+        produce.outstanding += 1
+        self._pool.take(batch.size)
+        batch = batch._replace(is_oldest=True) if attempt.is_oldest else batch
+        partition.writes.started()
+        self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch, attempt))
+        return result
+
+    def _fail(self, produce: _Produce, result: Message, attempt: Attempt, error: KafkaError) -> None:
+        produce.failure = error = self._retries.failed(attempt, error)
+        self._traffic.failed("Produce", error)
+        result |= error.fields()
+        self._redirects.add(produce.request, produce.response, result, *attempt.key[:2])
+
+    def _check(self, produce: _Produce) -> None:
+        if produce.request.outdated:
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "a broker has failed: refresh the metadata")
+        if produce.body["transactional_id"] is not None:
+            raise transactions_refused()
+        if produce.body["acks"] not in (-1, 0, 1):
+            raise KafkaError(Code.INVALID_REQUIRED_ACKS)
+        if produce.size > (limit := self._shared.config.socket_request_max_bytes):
+            message = f"the request exceeds {limit} bytes when it is decompressed (socket.request.max.bytes)"
+            raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
+
+    def _appended(
+        self,
+        produce: _Produce,
+        result: Message,
+        partition: Partition,
+        batch: ProducedBatch,
+        attempt: Attempt,
+        outcome: int | KafkaError,
+    ) -> None:
+        self._pool.release(batch.size)
+        result["log_start_offset"] = partition.log.start
+        if isinstance(outcome, KafkaError):
+            partition.writes.ended(outcome if outcome.error_code in _UNWRITABLE else None)
+            self._fail(produce, result, attempt, outcome)
+        else:
+            partition.writes.ended()
+            self._retries.stored(attempt)
+            result["base_offset"], result["log_append_time_ms"] = outcome, batch.append_time
+            self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
+        produce.finish_one()
+
+    async def init_producer_id(self, request: Request[wire.InitProducerIdRequest]) -> Message:
+        try:
+            if (name := request.body["transactional_id"]) is not None:
+                request.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
+                raise transactions_refused() if name else KafkaError(Code.INVALID_REQUEST)
+            request.access.check_producer()
+            return {"producer_id": await self._shared.producer_ids.next(), "producer_epoch": 0}
+        except BookKeeperError as error:
+            return kafka_error(error, Code.COORDINATOR_LOAD_IN_PROGRESS).fields() | {"producer_epoch": -1}

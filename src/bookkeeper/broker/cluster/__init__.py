@@ -1,0 +1,1 @@
+"""What the brokers of a namespace agree on: members, leaders and epochs."""

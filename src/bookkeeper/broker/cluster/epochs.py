@@ -1,0 +1,138 @@
+"""Maintains the two Kafka leader epochs that all partitions of a namespace share (spec broker §3.3).
+
+The *record epoch* counts metadata restores, and is the high bits of a record's ledger id. An offset committed with a
+lower epoch than the preceding records is taken to predate a restore, and is rewound. So before a broker serves a record
+with a higher epoch, it raises the current one and stores it for the other brokers.
+
+The *assignment epoch* also counts changes of leader. Clients get it with the leaders, and use it to discard late
+metadata. No record or commit has it, so a change of leader rewinds nobody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+from ... import Namespace
+from ...errors import MetadataError, StreamMetadataError
+from ...metadata.id_blocks import LAST_INITIAL_BLOCK
+from ...metadata.tree import Operation, Write
+from ...record_format import RecordFormat
+from ...runtime.tasks import first_completed
+from ...streams.topics.offsets import MAX_EPOCH, epoch_of
+from ...streams.topics.tables import Rows, SharedValue
+from ...streams.topics.topic import DIRECTORY
+
+CHECK_SECONDS = 10.0
+CATCH_UP_SECONDS = 2.0
+
+ASSIGNMENTS_PER_EPOCH = 2048
+"""A restore raises the record epoch by at least the hours since the last one. The assignment epoch skips this many
+values for each, and thus those that were used after the backup."""
+
+
+def first_assignment_epoch(record_epoch: int) -> int:
+    return record_epoch if record_epoch <= LAST_INITIAL_BLOCK else min(record_epoch * ASSIGNMENTS_PER_EPOCH, MAX_EPOCH)
+
+
+class _Record(NamedTuple):
+    v: int
+    """2 if it has an assignment epoch. That keeps brokers of releases 0.3.0 and 0.4.0 from starting, but no tool."""
+    rows: Rows
+
+
+_FORMAT = RecordFormat(_Record, "leader epoch", error=StreamMetadataError, latest=2)
+
+
+def _encode(rows: Rows) -> bytes:
+    return _FORMAT.encode(_Record(2 if "assignment" in rows else 1, rows))
+
+
+class _Epochs(SharedValue[Rows]):
+    def _parse(self, data: bytes) -> Rows:
+        return _FORMAT.decode(data, self.path).rows
+
+    def _encode(self, value: Rows) -> bytes:
+        return _encode(value)
+
+
+class LeaderEpoch:
+    """Tracks the highest epochs that this broker has seen. They never decrease, even after a metadata restore."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.value = 0
+        """The record epoch."""
+        self.assignment = -1
+        """The assignment epoch. -1 until older brokers are excluded."""
+        self._namespace = namespace
+        self._table = _Epochs(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/epoch", {})
+        self._raised = asyncio.Event()
+        self._reading = asyncio.Lock()
+        self._reads_started = self._reads_done = 0
+
+    def issued(self, ledger_id: int) -> int:
+        """Return the leader epoch derived from a ledger id, and advance the broker's epoch to at least that value."""
+        if (epoch := epoch_of(ledger_id)) > self.value:
+            self.value = epoch
+            self._raised.set()
+        return epoch
+
+    async def catch_up(self) -> None:
+        """Advance this broker's leader epoch to at least that of the newest record that any broker has served.
+
+        Gives up if the metadata store does not respond, so that consumers can commit offsets during a short outage.
+        """
+        needed = self._reads_started + 1
+        with suppress(MetadataError, TimeoutError):
+            async with asyncio.timeout(CATCH_UP_SECONDS), self._reading:
+                if self._reads_done < needed:
+                    self._reads_started += 1
+                    self.issued(await self._namespace.client.context.driver.next_ledger_id())
+                    self._reads_done = self._reads_started
+
+    def _seen(self, stored: Rows) -> int:
+        self.value = max(self.value, stored.get("epoch", 0))
+        self.assignment = max(self.assignment, assignment := stored.get("assignment", -1))
+        return assignment
+
+    async def read_assignment(self) -> int:
+        """Return the stored assignment epoch, or -1."""
+        return self._seen(await self._table.read())
+
+    async def next_assignment(self) -> list[Operation]:
+        """Return the operations that raise the assignment epoch, for the transaction that stores new leaders."""
+        node = await self._namespace.context.tree.get(self._table.path, fresh=True)
+        if self._seen(stored := self._table.decode(node)) < 0 or node is None:
+            return []
+        rows = {**stored, "assignment": min(self.assignment + 1, MAX_EPOCH)}
+        return [Write(self._table.path, _encode(rows), node.version)]
+
+    async def synchronise(self, *, count_assignments: bool = False) -> None:
+        """Advance this broker's epochs and the stored ones to the same values, and the record epoch to at least that of
+        the next ledger id. `count_assignments` starts the assignment epoch, which excludes older brokers for good."""
+        known = self.assignment
+
+        async def change(stored: Rows) -> Rows:
+            if (assignment := self._seen(stored)) < known:  # the store was restored, perhaps with other leaders
+                assignment = min(known + 1, MAX_EPOCH)
+            if assignment < 0 and not count_assignments:
+                return {"epoch": self.value} if self.value else stored
+            return {"epoch": self.value, "assignment": max(assignment, first_assignment_epoch(self.value))}
+
+        self.issued(await self._namespace.client.context.driver.next_ledger_id())
+        self._seen(await self._table.update(change))
+
+    async def publish(self) -> None:
+        """Wait until this broker increases the leader epoch, then store the epoch for other brokers to read. Waits at
+        most `CHECK_SECONDS`, because ledgers created by non-Kafka writers can also increase the epoch."""
+        await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
+        self._raised.clear()
+        await self.synchronise()
+
+    async def follow(self, on_change: Callable[[], Awaitable[None]]) -> None:
+        async with aclosing(self._namespace.context.tree.watch(self._table.path)) as nodes:
+            async for node in nodes:
+                self._seen(self._table.decode(node))
+                await on_change()

@@ -1,0 +1,482 @@
+"""The brokers of a namespace: membership, the controller, and producer ids (spec broker §6).
+
+Each broker registers an ephemeral node, and the oldest broker is the *controller*. It writes the leaders into
+the topic list, and finishes topic operations that were interrupted. Every broker watches the topic list and the
+directory.
+
+This cached metadata only routes requests. Safety rests on the lock and the fencing of each partition's stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from itertools import chain, count
+from typing import NamedTuple
+
+from ... import Namespace
+from ...errors import BookKeeperError, MetadataError, RecordChanged, StreamMetadataError
+from ...metadata.id_blocks import LAST_INITIAL_BLOCK
+from ...metadata.tree import EphemeralNode, Operation
+from ...record_format import RecordFormat
+from ...runtime import TaskScope, guarded
+from ...runtime.tasks import first_completed
+from ...runtime.waiting.backoff import Backoff, Pauses
+from ...streams.topics.catalog import MAX_ATTEMPTS, Topics
+from ...streams.topics.configs import largest_record
+from ...streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
+from ...streams.topics.tables import Rows, Table
+from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic
+from ...streams.topics.topic import State as TopicState
+from ..errors import Code, KafkaError, StartConflictError
+from .assignment import assign
+from .epochs import LeaderEpoch, first_assignment_epoch
+
+log = logging.getLogger(__name__)
+
+RETRY = Backoff(first=0.1, longest=2.0)
+
+FINISH_AFTER_SECONDS = 10.0
+"""The controller finishes a topic operation that has made no progress for this long."""
+
+REMEMBERED_ADDRESSES = 2000
+
+RISING_EPOCHS_LEVEL = 3
+ABSENT_SECONDS = 3600.0
+"""How long a stopped broker, which may be of an older release, keeps such releases from being excluded."""
+
+STOP_MARK_SECONDS = 1.0
+
+PRODUCER_ID_BLOCK = 1000
+PRODUCER_ID_BLOCK_SECONDS = 1.0
+PRODUCER_IDS_PER_MS = 1 << 16
+
+
+async def repeat(what: str, step: Callable[[], Awaitable[object]], interval: float = 0.0) -> None:
+    """Run `step` until cancelled, `interval` seconds apart. After an error, log it and back off."""
+    pauses = Pauses(RETRY)
+    while True:
+        pause = pauses.next()
+        with guarded(what):
+            try:
+                await step()
+                pauses.reset()
+                pause = 0.0
+            except BookKeeperError as error:
+                if pauses.failures.bit_count() == 1:  # a thousand partitions may be failing
+                    log.warning("%s failed (attempt %d) and will be retried: %s", what, pauses.failures, error)
+        await asyncio.sleep(max(pause, interval))
+
+
+class Cluster:
+    """A broker's registration and its cached view of the topics and brokers. Calls `on_change` when these change."""
+
+    def __init__(self, namespace: Namespace, node_id: int | None, on_change: Callable[[], None]) -> None:
+        self.catalog = Topics(namespace)
+        self.topics: Mapping[str, Topic] = {}
+        self.brokers: dict[int, Node] = {}
+        """The running brokers by node id, oldest first."""
+        self.node_id = -1 if node_id is None else node_id
+        self.cluster_id = ""
+        self.leader_epoch = LeaderEpoch(namespace)
+        self.factors: Rows = {}
+        """The declared replication factors by topic id."""
+        self.names: dict[str, str] = {}
+        """The topics' names by id."""
+        self.lost_at: float | None = None
+        """When this broker lost its registration, until it has a new one."""
+        self.aside = False
+        """Whether this broker stays unregistered, because it is cut off from the bookies."""
+        self.failed_over_at = -math.inf
+        """When the partitions of a broker that did not stop cleanly last got new leaders."""
+        self._departed: dict[int, Node] = {}
+        self._stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")
+        self._assignment_epoch = -1
+        """The assignment epoch that belongs to the leaders in `topics`."""
+        self._level = LEVEL
+        """The lowest feature level among the running brokers."""
+        self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
+        self._reading_factors = asyncio.Lock()
+        self._namespace = namespace
+        self._tree = namespace.context.tree
+        self._directory = f"{namespace.path}/{DIRECTORY}/brokers"
+        self._fixed_id = node_id is not None
+        self._endpoints: dict[str, Endpoint] = {}
+        self._enforces_acls = False
+        self._tls: list[str] = []
+        self._registration: EphemeralNode | None = None
+        self._on_change = on_change
+        self._changed = asyncio.Event()
+        self._refreshing = asyncio.Lock()
+        self._refreshes_started = self._refreshes_done = 0
+        self._tasks = TaskScope(namespace.context.runtime, "broker cluster")
+
+    @property
+    def active(self) -> bool:
+        """Whether this broker believes it is registered in the metadata store. Otherwise it serves nothing."""
+        own, registration = self.brokers.get(self.node_id), self._registration
+        return (
+            own is not None
+            and registration is not None
+            and own.path == registration.path
+            and not registration.lost.is_set()
+        )
+
+    @property
+    def address(self) -> str:
+        return Node(-1, self._endpoints).address
+
+    @property
+    def controller_id(self) -> int:
+        return next(iter(self.brokers), -1)
+
+    @property
+    def largest_record(self) -> int:
+        """The size limit in bytes for a stored record, which every running broker must be able to read."""
+        return largest_record(self._namespace.client.context.config.nettyMaxFrameSizeBytes, self._level)
+
+    @property
+    def epoch(self) -> int:
+        """The leader epoch of new records and commits."""
+        return self.leader_epoch.value
+
+    @property
+    def epochs_rise(self) -> bool:
+        """Whether the announced epoch rises with every change of leader."""
+        return self._assignment_epoch >= 0 and self._level >= RISING_EPOCHS_LEVEL
+
+    def announced_epoch(self, leader: int) -> int:
+        """Return the leader epoch to report to clients for the partitions of the broker with node id `leader`. Return
+        -1 (unknown) if that broker is of an older release, and would refuse the epoch."""
+        level = node.level if (node := self.brokers.get(leader)) else self._level
+        if self._assignment_epoch >= 0:
+            return self._assignment_epoch if level >= RISING_EPOCHS_LEVEL else -1
+        return -1 if self.epoch > LAST_INITIAL_BLOCK and not level else self.epoch
+
+    def check_epoch(self, epoch: int) -> None:
+        """Raise `KafkaError` if a client's leader epoch is newer than this broker's, or predates a restore. The latter
+        is accepted beside brokers of release 0.2.0, which can report outdated epochs.
+
+        Other old epochs are accepted, because the epoch also rises when other partitions move.
+        """
+        if epoch > max(self.epoch, self._assignment_epoch):
+            raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
+        if 0 <= epoch < (first_assignment_epoch(self.epoch) if self.epochs_rise else self.epoch) and self._level:
+            raise KafkaError(Code.FENCED_LEADER_EPOCH)
+
+    def leads(self, topic: Topic, partition: int) -> bool:
+        """Return whether this broker leads a partition. Returns False if the topic has since been recreated."""
+        now = self.topics.get(topic.name)
+        exists = now is not None and now.id == topic.id and 0 <= partition < now.partitions
+        return exists and now is not None and now.leaders[partition] == self.node_id and self.active
+
+    async def confirm(self, topic: Topic, partition: int) -> None:
+        """Verify in the metadata store that this broker leads a partition. Raises `KafkaError`, `MetadataError`."""
+        await self.refresh()
+        if not self.leads(topic, partition):
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
+
+    async def refresh(self) -> None:
+        """Reload the topics and brokers, including all changes before this call. Concurrent callers share the reads."""
+        needed = self._refreshes_started + 1
+        async with self._refreshing:
+            if self._refreshes_done >= needed:
+                return
+            self._refreshes_started += 1
+            (topics, epoch), brokers = await self._read_leaders(), await read_brokers(self._namespace, self.brokers)
+            if topics is not self.topics and any(topic.id not in self.names for topic in topics.values()):
+                await self.refresh_factors()  # their watch may lag behind
+            self._refreshes_done, self._assignment_epoch = self._refreshes_started, epoch
+            if topics is not self.topics or brokers != self.brokers:
+                self._departed |= {node.id: node for node in self.brokers.values() if brokers.get(node.id) != node}
+                self.topics, self.brokers = topics, brokers
+                self.names = {topic.id: name for name, topic in topics.items()}
+                self._level = min((node.level for node in brokers.values()), default=LEVEL)
+                self._notify()
+
+    async def _read_leaders(self) -> tuple[Mapping[str, Topic], int]:
+        """Return the topics with their assignment epoch, which must be the same before and after they are read."""
+        topics, epoch = await self.catalog.stored(), self._assignment_epoch
+        if topics is self.topics and epoch == self.leader_epoch.assignment:
+            return topics, epoch
+        for _ in range(MAX_ATTEMPTS):
+            before, epoch = epoch, await self.leader_epoch.read_assignment()
+            if epoch == before:
+                return topics, epoch
+            topics = await self.catalog.stored()
+        raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
+
+    async def refresh_factors(self) -> None:
+        async with self._reading_factors:
+            self.factors = await self.catalog.factors.read()
+
+    def _notify(self) -> None:
+        if self.active:
+            self.lost_at = None
+        self._on_change()
+        self._changed.set()
+        self._changed.clear()
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._changed.wait()
+
+    async def await_leaders(self, names: Sequence[str]) -> None:
+        """Wait briefly until all partitions of these topics have running leaders. Missing topics are ignored."""
+
+        def settled() -> bool:
+            topics = (
+                topic for topic in map(self.topics.get, names) if topic and topic.state is not TopicState.DELETING
+            )
+            return all(topic.partitions and self.brokers.keys() >= set(topic.leaders) for topic in topics)
+
+        await self.refresh()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2):
+                await self._until(settled)
+
+    # --- membership ---
+
+    async def start(self, endpoints: dict[str, Endpoint], enforces_acls: bool, tls: Sequence[str] = ()) -> None:
+        """Join the cluster under these advertised addresses. Raises `ConfigurationError` and `MetadataError`."""
+        self._endpoints, self._enforces_acls, self._tls = endpoints, enforces_acls, [*tls]
+        self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
+        await self._register()
+        factors = self.catalog.factors.path
+        steps: dict[str, Callable[[], Awaitable[None]]] = {
+            "registering the broker": self._keep_registered,
+            "watching the topics": lambda: self._follow(self._tree.watch(self.catalog.path), self.refresh),
+            "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory), self.refresh),
+            "watching replication factors": lambda: self._follow(self._tree.watch(factors), self.refresh_factors),
+            "watching the leader epoch": lambda: self.leader_epoch.follow(self.refresh),
+            "storing the leader epoch": self.leader_epoch.publish,
+            "assigning partitions": self._assign,
+            "excluding older brokers": self._exclude_older_brokers,
+            "watching for failovers": self._notice_failover,
+            "finishing topic operations": self._finish_operations,
+        }
+        for what, step in steps.items():
+            self._tasks.spawn(repeat(what, step, 0.01), name=what)
+        await self.await_leaders(list(self.topics))  # at a new address, the only broker has a new id
+
+    async def stop(self) -> None:
+        """Leave the cluster, so that the controller moves the partitions at once."""
+        await self._tasks.close()
+        if self.active and len(self.brokers) > 1:
+            mark = {self.brokers[self.node_id].path.rpartition("/")[2]: self.node_id}
+
+            async def add_mark(stored: Rows) -> Rows:
+                return dict([*stored.items()][-len(self.brokers) :]) | mark
+
+            with suppress(BookKeeperError, TimeoutError):  # the others then take the stop for a failure
+                async with asyncio.timeout(STOP_MARK_SECONDS):
+                    await self._stops.update(add_mark)
+        await self._leave()
+
+    def set_aside(self, aside: bool) -> None:
+        """Leave the cluster for now, or return to it."""
+        if aside != self.aside:
+            self.aside = aside
+            self._notify()
+
+    async def _notice_failover(self) -> None:
+        """Wait until a broker has left and all partitions have leaders again, and note it unless it stopped cleanly."""
+        await self._until(
+            lambda: bool(self._departed) and not any(t.offline(self.brokers) for t in self.topics.values())
+        )
+        stops = await self._stops.read()
+        departed, self._departed = self._departed.values(), {}
+        if any(node.id != self.node_id and node.path.rpartition("/")[2] not in stops for node in departed):
+            self.failed_over_at = self._namespace.context.runtime.now()
+
+    async def _leave(self) -> None:
+        registration, self._registration = self._registration, None
+        self._notify()
+        if registration is not None:
+            with suppress(MetadataError):  # it then ends with the session
+                await registration.release()
+
+    async def _register(self) -> None:
+        await self._tree.make(self._directory)
+        self.leader_epoch.issued(await self._namespace.context.ledgers.reserve_id())
+        await self.leader_epoch.synchronise()
+        await self.refresh_factors()
+        for _ in range(MAX_ATTEMPTS):
+            await self.refresh()
+            self.node_id = (await self._node_ids.update(self._claim_id))[self.address]
+            data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls, tls=self._tls).encode()
+            self._registration = await self._tree.create_ephemeral(
+                self._directory, lambda session: f"broker-{session:x}-", data
+            )
+            await self.refresh()
+            self._notify()
+            if self.active:
+                return
+            await self._leave()  # another broker took the same id at the same time
+        raise StartConflictError("could not get a node id: set node.id")
+
+    async def _claim_id(self, stored: Rows) -> Rows:
+        """Choose this broker's node id, and return the updated map from broker addresses to node ids. The map includes
+        all running brokers, because brokers of release 0.2.0 do not add themselves."""
+        running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
+        running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
+        stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]
+        return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
+
+    def _choose_id(self, known: Rows) -> int:
+        """Return the node id last used at this broker's address, or a new one: clients keep one connection per id."""
+        others = {node.id: node for node in self.brokers.values() if node.endpoints != self._endpoints}
+        if not self._fixed_id:
+            used = {*known.values(), *others}
+            own = [known[each] for each in map(str, self._endpoints.values()) if each in known]
+            unused = (each for each in chain([self.node_id], count(1)) if each >= 0 and each not in used)
+            return next(each for each in chain(own, unused) if each not in others)
+        if self.node_id in others:
+            raise StartConflictError(
+                f"node.id {self.node_id} belongs to the broker at {others[self.node_id].address}: choose another id, "
+                "or if that broker has died, wait for its metadata session to end"
+            )
+        return self.node_id
+
+    async def _keep_registered(self) -> None:
+        if (registration := self._registration) is not None:
+            await first_completed([registration.lost.wait(), self._until(lambda: self.aside or not self.active)])
+            own = self.brokers.get(self.node_id)
+            if not self.aside:
+                log.warning("broker %d has lost its registration and serves nothing until it is back", self.node_id)
+            self.lost_at = self._namespace.context.runtime.now()
+            await self._leave()
+            if (
+                own is not None
+                and own.endpoints == self._endpoints
+                and age_rank(own.path) > age_rank(registration.path)
+            ):
+                log.error("another broker advertises %s: give each broker its own address", own.address)
+                await self._until(lambda: self.brokers.get(self.node_id) != own)
+        await self._until(lambda: not self.aside)
+        await self._register()
+        log.info("registered again as broker %d", self.node_id)
+
+    async def _follow(self, watch: AsyncGenerator[object, None], refresh: Callable[[], Awaitable[None]]) -> None:
+        async with aclosing(watch):
+            async for _ in watch:
+                await refresh()
+
+    # --- the controller ---
+
+    def _is_controller(self) -> bool:
+        return self.active and self.controller_id == self.node_id
+
+    async def _assign(self) -> None:
+        def changes(topics: Mapping[str, Topic]) -> dict[str, Topic]:
+            assigned = assign(topics, self.brokers) if self._is_controller() else {}
+            return {name: topic for name, topic in assigned.items() if topic != topics[name]}
+
+        async def raise_epoch(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> list[Operation]:
+            moves[:] = _moves(old, new)
+            return await self.leader_epoch.next_assignment() if moves or len(self.brokers) > 1 else []
+
+        moves: list[str] = []
+        await self._until(lambda: bool(changes(self.topics)))
+        await self.refresh()
+        await self.catalog.update(changes, along=raise_epoch)
+        await self.refresh()
+        for each in moves:
+            log.info("leader epoch %d: %s", self.announced_epoch(self.node_id), each)
+
+    async def _exclude_older_brokers(self) -> None:
+        """Start the assignment epoch once no broker of an older release runs, or is expected back."""
+
+        def is_due() -> bool:
+            return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment_epoch < 0
+
+        await self._until(is_due)
+        known = set((await self._node_ids.read()).values())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ABSENT_SECONDS):
+                await self._until(lambda: not is_due() or known <= self.brokers.keys())
+        await self.refresh()
+        if is_due():
+            await self.leader_epoch.synchronise(count_assignments=True)
+            await self.refresh()
+            log.info("leader epochs rise with each change of leader, so brokers up to release 0.4.0 can no longer join")
+
+    async def _finish_operations(self) -> None:
+        def unfinished() -> list[tuple[str, str, TopicState]]:
+            topics = self.topics.values() if self._is_controller() else ()
+            return [(topic.name, topic.id, topic.state) for topic in topics if topic.state is not TopicState.READY]
+
+        await self._until(lambda: bool(unfinished()))
+        before = unfinished()
+        await asyncio.sleep(FINISH_AFTER_SECONDS)
+        for name, _, _ in filter(before.__contains__, unfinished()):
+            try:
+                await self.catalog.finish(name)
+            except BookKeeperError as error:
+                log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)
+
+
+def _moves(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> Iterator[str]:
+    """Describe the changes of leader in each topic, apart from first assignments."""
+    for name, topic in new.items():
+        pairs = enumerate(zip(old[name].leaders, topic.leaders, strict=True))
+        if moved := [f"{index} from broker {a} to {b}" for index, (a, b) in pairs if a not in (b, NO_LEADER)]:
+            yield f"{name} moves partition {', '.join(moved)}"
+
+
+class _Counter(NamedTuple):
+    next: int
+    token: str
+    """Distinguishes this write from an equal one by another broker if the response is lost."""
+
+
+_COUNTER = RecordFormat(_Counter, "producer id counter", error=StreamMetadataError)
+
+
+class ProducerIds:
+    """Issues Kafka producer ids from blocks that it reserves in the metadata store.
+
+    A reused id would make new records look like duplicates. A metadata restore can set the stored counter back, so each
+    block also starts above a value derived from the clock. Blocks expire quickly to keep ids increasing across brokers:
+    a partition recognises a new producer by an id higher than those of all producers that it may have forgotten.
+    """
+
+    def __init__(self, namespace: Namespace) -> None:
+        self._tree = namespace.context.tree
+        self._runtime = namespace.context.runtime
+        self._path = f"{namespace.path}/{DIRECTORY}/producer-ids"
+        self._next = self._block_end = 0
+        self._block_expiry = 0.0
+        self._reserving = asyncio.Lock()
+
+    async def next(self) -> int:
+        """Return a new producer id. Raises `MetadataError`, `StreamMetadataError` and `KafkaError`."""
+        async with self._reserving:
+            for _ in range(MAX_ATTEMPTS):
+                if self._next < self._block_end and self._runtime.now() < self._block_expiry:
+                    self._next += 1
+                    return self._next - 1
+                await self._tree.make(self._path)
+                counter, version = await self._read()
+                first = max(counter, self._next, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
+                data = _COUNTER.encode(_Counter(first + PRODUCER_ID_BLOCK, self._runtime.uuid()))
+                with suppress(RecordChanged):
+                    await self._tree.write(self._path, data, version)
+                    self._next, self._block_end = max(self._next, first), first + PRODUCER_ID_BLOCK
+                    self._block_expiry = self._runtime.now() + PRODUCER_ID_BLOCK_SECONDS
+        raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
+
+    async def highest(self) -> int:
+        """Return an upper bound of all producer ids issued so far. This broker then issues only ids above the bound."""
+        counter, _ = await self._read()
+        self._next = max(self._next, counter)
+        return counter - 1
+
+    async def _read(self) -> tuple[int, int]:
+        node = await self._tree.get(self._path, fresh=True)
+        if node is None:
+            return 0, 0
+        return _COUNTER.decode(node.data, self._path).next if node.data else 0, node.version

@@ -1,0 +1,1 @@
+"""Encodes and decodes Kafka's messages and record batches. No I/O."""

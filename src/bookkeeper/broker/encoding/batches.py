@@ -1,0 +1,229 @@
+"""Kafka's record batches (format 2): header, checksum, compression and validation. No I/O."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from struct import Struct
+from typing import Any, NamedTuple
+
+import cramjam
+import google_crc32c
+import lz4.frame
+from isal import igzip
+
+from ...streams.topics.configs import LARGEST_RECORD, number
+from ...streams.topics.topic import Configs
+from ..errors import Code, KafkaError, transactions_refused
+from . import transcode
+
+PREFIX = Struct(">qii")
+"""Base offset, length of the rest after this field, and leader epoch. The checksum does not cover them."""
+
+_CHECKSUM = Struct(">bI")
+"""Magic and CRC-32C."""
+
+_FIELDS = Struct(">hiqqqhii")
+"""Attributes, last offset delta, base and maximum timestamp, producer id, epoch and sequence number, record count."""
+
+_FIELDS_AT = PREFIX.size + _CHECKSUM.size
+HEADER_SIZE = _FIELDS_AT + _FIELDS.size
+assert HEADER_SIZE == transcode.BATCH_HEADER
+_UNCOUNTED = 12
+
+_NEUTRAL_START = bytes(_FIELDS_AT - 4) + bytes.fromhex("42380d41")
+"""Stands in for a batch's bytes before `_FIELDS`. Its CRC-32C is 0, so it leaves that of the following bytes unchanged.
+The library takes no views, so the checksum would otherwise need a copy of the records."""
+
+MAGIC = 2
+_CODEC_BITS, _LOG_APPEND_TIME, _TRANSACTIONAL, _CONTROL = 0x07, 0x08, 0x10, 0x20
+GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
+_XERIAL_MAGIC, _XERIAL_HEADER_SIZE = b"\x82SNAPPY\0", 16
+
+
+class ProducedBatch(NamedTuple):
+    """A producer's batch that has passed validation."""
+
+    data: bytes
+    """The batch as consumers get it, except for its `PREFIX`."""
+    records: bytes
+    start: int
+    """`records[start:]` are the uncompressed records."""
+    record_count: int
+    base_time: int
+    append_time: int
+    """The timestamp of all records on a topic with `LogAppendTime`, else -1."""
+    summary: transcode.Summary
+    producer_id: int
+    """Negative unless the producer is idempotent."""
+    producer_epoch: int
+    sequence: int
+    is_oldest: bool = False
+    """Whether its producer is known to have no earlier batch outstanding."""
+
+    @property
+    def size(self) -> int:
+        """The bytes that the batch holds in memory, including its decompressed copy."""
+        return len(self.data) if self.start else len(self.data) + len(self.records)
+
+
+class Decompressor:
+    """Decompresses record batches into one reused buffer, whose size limits a decompressed batch."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._buffer: memoryview | None = None
+        self.output_bytes = 0
+        """The total decompressed bytes. A failed attempt counts as the limit, which it may have reached."""
+
+    def decompress(self, codec: int, data: memoryview) -> bytes:
+        """Decompress the records of a batch. Raises `KafkaError` if they are malformed or exceed the limit."""
+        if not GZIP <= codec <= ZSTD:
+            raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
+        self._buffer = buffer = self._buffer or memoryview(bytearray(self._limit))
+        libraries: Any = cramjam
+        size = self._limit
+        try:
+            if codec == SNAPPY:
+                size = self._snappy(data, buffer)
+            else:
+                library = {GZIP: libraries.gzip, LZ4: libraries.lz4, ZSTD: libraries.zstd}[codec]
+                size = library.decompress_into(data, buffer)
+        except libraries.DecompressionError as error:
+            if "failed to write whole buffer" in str(error):
+                raise self._too_large() from None
+            raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from None
+        finally:
+            self.output_bytes += size
+        return bytes(buffer[:size])
+
+    def _snappy(self, data: memoryview, buffer: memoryview) -> int:
+        """Decompress Snappy into `buffer` and return the size. Java uses Xerial framing, librdkafka one raw block."""
+        snappy: Any = cramjam.snappy
+        framed = data[: len(_XERIAL_MAGIC)] == _XERIAL_MAGIC
+        at, size = _XERIAL_HEADER_SIZE * framed, 0
+        for _ in range(self._limit // 256):  # real blocks hold at least 1 KiB
+            start, end = (at + 4, at + 4 + int.from_bytes(data[at : at + 4])) if framed else (0, len(data))
+            if snappy.decompress_raw_len(data[start:end]) > self._limit - size:
+                break
+            at, size = end, size + int(snappy.decompress_raw_into(data[start:end], buffer[size:]))
+            if at >= len(data):
+                return size
+        raise self._too_large()
+
+    def _too_large(self) -> KafkaError:
+        return KafkaError(
+            Code.MESSAGE_TOO_LARGE,
+            f"the batch exceeds {self._limit} bytes when it is decompressed (decompressed.max.bytes); lower the "
+            "producer's batch.size",
+        )
+
+
+def producer_of(data: bytes) -> tuple[int, int, int]:
+    """Return the producer id, epoch and sequence number of a batch that was not validated, or -1 if it has none."""
+    if len(data) < HEADER_SIZE or data[PREFIX.size] != MAGIC:
+        return -1, -1, -1
+    *_, producer_id, epoch, sequence, _ = _FIELDS.unpack_from(data, _FIELDS_AT)
+    return producer_id, epoch, sequence
+
+
+def parse_batch(
+    data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor, largest: int = LARGEST_RECORD
+) -> ProducedBatch:
+    """Parse one partition's batch of a Produce request and check it against the topic configs. Raises `KafkaError`."""
+    if len(data) > PREFIX.size and data[PREFIX.size] < MAGIC:
+        raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
+    if len(data) < HEADER_SIZE or PREFIX.unpack_from(data)[1] + _UNCOUNTED != len(data):
+        raise KafkaError(Code.INVALID_RECORD, "the request must hold exactly one complete batch for each partition")
+    if len(data) > (limit := number(configs, "max.message.bytes")):
+        raise KafkaError(Code.MESSAGE_TOO_LARGE, f"the batch has {len(data)} bytes, and max.message.bytes is {limit}")
+    if _CHECKSUM.unpack_from(data, PREFIX.size) != (MAGIC, google_crc32c.value(data[_FIELDS_AT:])):
+        raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
+    attributes, last_delta, base_time, _, producer_id, epoch, sequence, count = _FIELDS.unpack_from(data, _FIELDS_AT)
+    if attributes & _TRANSACTIONAL:
+        raise transactions_refused()
+    if attributes & _CONTROL or count < 1 or last_delta != count - 1 or (producer_id >= 0 and min(epoch, sequence) < 0):
+        raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
+    records, start = data, HEADER_SIZE
+    if codec := attributes & _CODEC_BITS:
+        records, start = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:]), 0
+    try:
+        summary = transcode.validate(records, start, count, base_time)
+    except ValueError as error:
+        raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
+    if summary.largest > largest:
+        message = f"a record needs {summary.largest} bytes uncompressed, and the limit is {largest}; split it"
+        raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
+    append_time = now_ms if configs.get("message.timestamp.type") == "LogAppendTime" else -1
+    if append_time >= 0:
+        base_time = summary.first_time = summary.max_time = now_ms
+    else:
+        _check_times(summary, configs, now_ms)
+    if append_time >= 0 or attributes != codec:
+        flags = codec | _LOG_APPEND_TIME * (append_time >= 0)
+        fields = _FIELDS.pack(flags, last_delta, base_time, summary.max_time, producer_id, epoch, sequence, count)
+        data = _assemble(0, 0, fields, data[HEADER_SIZE:])
+    return ProducedBatch(data, records, start, count, base_time, append_time, summary, producer_id, epoch, sequence)
+
+
+def _check_times(summary: transcode.Summary, configs: Configs, now_ms: int) -> None:
+    for name, distance in (("after", summary.max_time - now_ms), ("before", now_ms - summary.min_time)):
+        config = f"message.timestamp.{name}.max.ms"
+        if distance > number(configs, config):
+            message = f"a timestamp is {distance} ms {name} the broker's time; check the clocks, or raise {config}"
+            raise KafkaError(Code.INVALID_TIMESTAMP, message)
+
+
+def with_offset(batch: ProducedBatch, offset: int, epoch: int) -> bytes:
+    """Return a produced batch with its base offset and leader epoch set for consumers, still compressed."""
+    return PREFIX.pack(offset, len(batch.data) - _UNCOUNTED, epoch) + memoryview(batch.data)[PREFIX.size :]
+
+
+def codec_of(batch: bytes) -> int:
+    return batch[_FIELDS_AT + 1] & _CODEC_BITS
+
+
+def build_batch(
+    records: transcode.RecordsBuilder, offset: int, epoch: int, *, append_time: bool, codec: int = 0
+) -> bytes:
+    """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it."""
+    attributes = _LOG_APPEND_TIME if append_time and records.same_time else 0
+    fields = records.span - 1, records.base_time, records.max_time, -1, -1, -1, records.count
+    if codec and len(compressed := compress(codec, records.out.getvalue()[HEADER_SIZE:])) < records.size:
+        return _assemble(offset, epoch, _FIELDS.pack(attributes | codec, *fields), compressed)
+    batch = BytesIO(records.out.getvalue())  # as their only owner, it changes the bytes in place
+    batch.write(_NEUTRAL_START + _FIELDS.pack(attributes, *fields))
+    checksum = _CHECKSUM.pack(MAGIC, google_crc32c.value(batch.getvalue()))
+    batch.seek(0)
+    batch.write(PREFIX.pack(offset, HEADER_SIZE + records.size - _UNCOUNTED, epoch) + checksum)
+    return batch.getvalue()
+
+
+def extend_batch(batch: bytes, end: int) -> bytes:
+    """Return a batch that also covers the offsets up to `end`, which have no records, so that consumers pass them."""
+    offset, _, epoch = PREFIX.unpack_from(batch)
+    attributes, last_delta, *others = _FIELDS.unpack_from(batch, _FIELDS_AT)
+    if not last_delta < end - offset - 1 < 1 << 31:
+        return batch
+    return _assemble(offset, epoch, _FIELDS.pack(attributes, end - offset - 1, *others), batch[HEADER_SIZE:])
+
+
+def empty_batch(offset: int, end: int, epoch: int) -> bytes:
+    """Return a batch without records that covers the offsets from `offset` up to `end`, or as many as it can."""
+    return _assemble(offset, epoch, _FIELDS.pack(0, min(end - offset, 1 << 31) - 1, -1, -1, -1, -1, -1, 0), b"")
+
+
+def compress(codec: int, records: bytes) -> bytes:
+    """Compress the records of a batch at a fast level. Without a known codec, return them unchanged."""
+    libraries: Any = cramjam
+    if codec == GZIP:
+        return bytes(igzip.compress(records, 1, mtime=0))
+    if codec == SNAPPY:
+        return bytes(libraries.snappy.compress_raw(records))
+    if codec == LZ4:  # Java's consumer refuses linked blocks
+        return bytes(lz4.frame.compress(records, block_linked=False, store_size=False))
+    return bytes(libraries.zstd.compress(records, level=1)) if codec == ZSTD else records
+
+
+def _assemble(offset: int, epoch: int, fields: bytes, records: bytes) -> bytes:
+    checksum = _CHECKSUM.pack(MAGIC, google_crc32c.extend(google_crc32c.value(fields), records))
+    return b"".join((PREFIX.pack(offset, HEADER_SIZE + len(records) - _UNCOUNTED, epoch), checksum, fields, records))

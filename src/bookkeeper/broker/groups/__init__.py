@@ -1,0 +1,1 @@
+"""Coordination of consumer groups."""

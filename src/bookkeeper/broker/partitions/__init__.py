@@ -1,0 +1,1 @@
+"""The partitions that this broker leads: appends, reads and background work."""

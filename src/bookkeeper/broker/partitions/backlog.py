@@ -1,0 +1,133 @@
+"""Builds Kafka batches from a segment's stored entries, for fetches that miss the tail cache. No I/O."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from librt.strings import BytesWriter
+
+from ... import CorruptEntryError
+from ...client.entry import EntrySpan
+from ...streams.formats.blocks import decode_block
+from ...streams.formats.entry import open_entry, producer_codec
+from ...streams.formats.records import encode_record, encode_records
+from ...streams.formats.segment import SegmentMetadata
+from ...streams.formats.stored import StoredRecords
+from ...streams.reading.search import decode_stored
+from ..encoding.batches import HEADER_SIZE, ZSTD, build_batch
+from ..encoding.transcode import RecordsBuilder, has_record_sets
+
+BATCH_BYTES = 128 << 10
+"""A batch ends with the entry that takes it to this size, so that it is finished while it is in the CPU's cache."""
+
+
+class ReadOptions(NamedTuple):
+    """The size limit, timestamp type and allowed compression of the record batches built for a Fetch response."""
+
+    max_bytes: int
+    """The limit on their size before compression, which also bounds the work of one read."""
+    append_time: bool
+    """Whether the topic has `message.timestamp.type=LogAppendTime`."""
+    zstd: bool
+    """Whether the version of the request allows that codec."""
+
+
+class BatchCollector:
+    """Collects the records of one segment from `offset` on as Kafka batches, compressed with their producer's codec."""
+
+    def __init__(self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, options: ReadOptions) -> None:
+        self.options = options
+        self.epoch = epoch
+        self.full = False
+        """Whether records of the last entry were left out."""
+        self._segment = segment
+        self._keyed = keyed
+        self._codec = 0
+        self._done: list[bytes] = []
+        self._done_bytes = self._stored_bytes = self._body_bytes = 0
+        self._base = offset
+        self._buffer = BytesWriter()
+        self._records = self._new_builder()
+
+    def _new_builder(self) -> RecordsBuilder:
+        segment = self._segment
+        position = self._base - segment.sequence_id + 1
+        return RecordsBuilder(self._keyed, position, segment.first_txid, segment.survivors is not None, self._buffer)
+
+    @property
+    def offset(self) -> int:
+        """The offset of the next record to collect."""
+        return self._base + self._records.span
+
+    @property
+    def size(self) -> int:
+        """The bytes collected so far, before compression."""
+        return self._done_bytes + self._records.size
+
+    @property
+    def stored_share(self) -> float:
+        """The compression ratio of the entries collected so far: stored size over decompressed size, at most 1."""
+        return min(self._stored_bytes / self._body_bytes, 1.0) if self._body_bytes else 1.0
+
+    def add_entries(self, entries: list[EntrySpan]) -> int:
+        """Collect the records of ledger entries for a Fetch response, up to its size limit. Return the number of
+        entries that were added completely. Raises `CorruptEntryError`."""
+        for count, entry in enumerate(entries):
+            try:
+                self._add_entry(entry)
+            except ValueError as error:
+                where = f"segment {self._segment.number}, entry {entry.entry_id}"
+                raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", 0) from None
+            if self.full:
+                return count
+        return len(entries)
+
+    def _add_entry(self, entry: EntrySpan) -> None:
+        data = memoryview(entry.frame)[entry.start : entry.end]
+        opened, codec = (open_entry(data), producer_codec(data)) if self._segment.enveloped else (data, 0)
+        body, end = (opened, len(opened)) if isinstance(opened, bytes) else (entry.frame, entry.end)
+        start = end - len(opened)
+        self._stored_bytes += len(data)
+        self._body_bytes += len(opened)
+        if self.options.append_time and self._segment.survivors is not None:
+            for _, stored in decode_block(decode_stored(self._segment, entry.copy())).by_entry():  # each has its time
+                if not self.full:
+                    body = b"".join(map(encode_record, stored.payloads, stored.txids, stored.positions))
+                    self._add(body, 0, len(body), codec)
+        elif has_record_sets(body, start, end):
+            self.add_records(decode_stored(self._segment, entry.copy()).users())
+        else:
+            self._add(body, start, end, codec)
+
+    def add_records(self, stored: StoredRecords) -> None:
+        if stored:
+            body = encode_records(stored.payloads, stored.txids, stored.positions[0])
+            self._add(body, 0, len(body))
+
+    def _add(self, body: bytes, start: int, end: int, codec: int = 0) -> None:
+        """Add an entry's records, `body[start:end]`, if they fit. Only the first entry may be added in part."""
+        records, options = self._records, self.options
+        room = options.max_bytes - self._done_bytes - HEADER_SIZE
+        if records.size + end - start > room and self.size:
+            self.full = True
+            return
+        self.full = not records.add(body, start, end, room)
+        if codec and (codec != ZSTD or options.zstd):
+            self._codec = codec
+        if options.append_time or records.size >= BATCH_BYTES:  # a batch has only one append time
+            self.finish()
+
+    def skip_rest(self) -> None:
+        """Move past the segment's remaining offsets, whose records compaction has removed."""
+        self.finish()
+        self._base = self._segment.sequence_id + self._segment.records
+
+    def finish(self) -> list[bytes]:
+        """End the current batch, and return all batches."""
+        if (records := self._records).span:
+            append_time = self.options.append_time
+            self._done.append(build_batch(records, self._base, self.epoch, append_time=append_time, codec=self._codec))
+            self._done_bytes += HEADER_SIZE + records.size
+            self._base, self._codec = self.offset, 0
+            self._records = self._new_builder()
+        return self._done

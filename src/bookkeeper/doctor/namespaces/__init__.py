@@ -1,0 +1,1 @@
+"""Checks of streams, topics, groups and brokers. They only read."""

@@ -1,0 +1,158 @@
+"""Checks the streams of a cluster. Reads only."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+
+from ... import Namespace, StreamEmptyError, open_namespace
+from ...client.client import BookKeeper
+from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, text_of
+from ...streams.maintenance import RECOVERED_AT_ONCE
+from ...streams.names.discovery import find_namespaces
+from ...streams.names.windows import NEWEST
+from ...streams.reading.queries import last_record
+from ...streams.reading.segment_list import retained
+from ...streams.stream import Stream
+from ...streams.topics.catalog import Topics
+from ..findings import Finding, Severity
+from ..wording import counted, examples
+from .orphans import orphan_findings
+from .topics import topic_findings
+
+TIMEOUT_SECONDS = 60.0
+
+
+async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: bool) -> list[Finding]:
+    """Check the namespaces in the cluster's metadata store for topic problems, and lost or invisible records."""
+    found: list[Finding] = []
+    try:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            for path in await find_namespaces(client.context.driver.tree):
+                try:
+                    namespace = await open_namespace(path, client=client)
+                except ConfigurationError:
+                    continue  # it belongs to another cluster
+                async with namespace:
+                    found += await topic_findings(namespace, max_lag)
+                    found += await orphan_findings(namespace)
+                    if open_ledgers and (stuck := await _stuck(namespace)):
+                        found.append(_hidden_records(path, stuck))
+                    if lacking := await _streams_where(namespace, _lacks_ledger):
+                        found.append(_missing_ledgers(path, lacking))
+                    if gaps := await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace)):
+                        found.append(_missing_last_records(path, gaps))
+                    found += await _merging_disabled(namespace)
+    except (BookKeeperError, TimeoutError) as error:
+        found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
+    return found
+
+
+async def _streams_where(
+    namespace: Namespace, holds: Callable[[Stream], Awaitable[object]], names: Sequence[str] | None = None
+) -> list[str]:
+    async def check(name: str) -> object:
+        return await holds(await Stream.load(namespace.context, name))
+
+    if names is None:
+        federated = namespace.context.federation is not None
+        names = [] if federated else [name async for name in namespace.list(recursive=True)]
+    found = []
+    for start in range(0, len(names), RECOVERED_AT_ONCE):
+        some = names[start : start + RECOVERED_AT_ONCE]
+        results = await asyncio.gather(*map(check, some), return_exceptions=True)
+        for name, result in zip(some, results, strict=True):
+            if isinstance(result, BookKeeperError):
+                continue  # other findings report the outage behind an error
+            if isinstance(result, BaseException):
+                raise result
+            if result:
+                found.append(name)
+    return found
+
+
+async def _stuck(namespace: Namespace) -> list[str]:
+    return await _streams_where(namespace, lambda stream: stream.abandoned().stuck())
+
+
+async def _lacks_ledger(stream: Stream) -> bool:
+    """Return whether the ledger of an open segment does not exist."""
+    for segment in await stream.segments.listed(NEWEST):
+        if not segment.completed:
+            try:
+                await stream.context.ledgers.fresh_metadata(segment.ledger_id)
+            except NoSuchLedgerOnMetadataError:
+                # An empty segment is removed before its ledger, and may have been since the listing.
+                return segment in await stream.segments.listed(NEWEST)
+    return False
+
+
+async def _compacted_partitions(namespace: Namespace) -> list[str]:
+    topics = await Topics(namespace).stored()
+    return [stream for topic in topics.values() if topic.compaction_enabled for stream in topic.streams]
+
+
+async def _ends_in_gap(stream: Stream) -> bool:
+    """Return whether compaction has removed the last record of a topic's partition, as release 0.3.0 could."""
+    written = [each for each in retained(await stream.segments.listed(NEWEST)) if each.records]
+    if not written or written[-1].survivors is None:
+        return False
+    try:
+        last = await last_record(stream.history)
+    except StreamEmptyError:
+        return True
+    return last.sequence_id < written[-1].sequence_id + written[-1].records - 1
+
+
+async def _merging_disabled(namespace: Namespace) -> list[Finding]:
+    """Report the streams that would merge their segments if the namespace allowed it."""
+
+    async def would_merge(stream: Stream) -> bool:
+        policy = await stream.settings.policy()
+        return policy.compaction is not None if policy.merging is None else policy.merging.segment_bytes > 0
+
+    if await namespace.context.defaults.merging_enabled() or not (
+        names := await _streams_where(namespace, would_merge)
+    ):
+        return []
+    what = (
+        f"merging is not enabled in {namespace.path}, so the segments of {counted(len(names), 'stream')} grow in "
+        f"number with age: {examples(names)}"
+    )
+    advice = (
+        "once no broker, application or job of release 0.3.0 or earlier uses the namespace, run "
+        f"`bookkeeper stream enable-merging --namespace {shlex.quote(namespace.path)}`"
+    )
+    return [Finding("merging-disabled", Severity.NOTE, what, advice)]
+
+
+def _missing_last_records(path: str, names: Sequence[str]) -> Finding:
+    return Finding(
+        "partition-ends-in-gap",
+        Severity.WARNING,
+        f"compaction has removed the last record of {counted(len(names), 'partition')} in {path}, so groups of "
+        f"kafka-go and KafkaJS show a lag that never ends: {examples(names)}",
+        "produce one record to each of these partitions, such as a tombstone for an unused key: pipe that key to "
+        f"`bookkeeper stream append STREAM --keys --tombstones --namespace {shlex.quote(path)}`",
+    )
+
+
+def _missing_ledgers(path: str, names: Sequence[str]) -> Finding:
+    return Finding(
+        "segment-ledger-missing",
+        Severity.DANGER,
+        f"an open segment of {counted(len(names), 'stream')} in {path} has no ledger: {examples(names)}",
+        "restore the ledger's metadata from a backup, or give its records up with "
+        f"`bookkeeper stream recover --drop-missing STREAM --namespace {shlex.quote(path)}`",
+    )
+
+
+def _hidden_records(path: str, names: Sequence[str]) -> Finding:
+    listed = examples(names)
+    return Finding(
+        "stream-records-hidden",
+        Severity.WARNING,
+        f"readers cannot see the last records of {counted(len(names), 'stream')} in {path} whose writer died: {listed}",
+        f"run `bookkeeper stream maintain --namespace {shlex.quote(path)}`, which also says why if it cannot recover",
+    )

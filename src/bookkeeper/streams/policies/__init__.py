@@ -1,0 +1,1 @@
+"""The settings of writers and of compaction. No I/O."""

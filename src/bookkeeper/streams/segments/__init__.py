@@ -1,0 +1,1 @@
+"""The life cycle of segments and their ledgers: numbering, creation, recovery and removal."""

@@ -1,0 +1,162 @@
+"""Validates and copies the arguments of appends, for the asyncio writer and the sync writer. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from operator import index
+from typing import Final
+
+from ...client.arguments import Payload, check_integer, check_payloads, payload_bytes, wrong_type
+from ...errors import IncorrectParameterError, WrongTypeError
+from ..formats.keyed import KeyedRecord, encode_keyed
+from ..formats.record_set import LARGEST_SET, LENGTH_SIZE
+from ..formats.records import LARGEST_PAYLOAD
+from .packing import check_size
+
+HeadersArgument = Mapping[str, bytes | None] | Iterable[tuple[str, bytes | None]]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Omitted(Enum):
+    """A sentinel that distinguishes an omitted argument from an explicit None."""
+
+    OMITTED = "OMITTED"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+OMITTED: Final = Omitted.OMITTED
+
+
+def epoch_ms(time: datetime) -> int:
+    """Return milliseconds since 1970. A naive time is local time."""
+    return (time.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1)
+
+
+def _copied(data: Payload | KeyedRecord) -> bytes:
+    if isinstance(data, KeyedRecord):
+        raise WrongTypeError("a record must be bytes, not KeyedRecord: pass KeyedRecord(...).encode()")
+    return payload_bytes(data)
+
+
+def checked_payload(data: Payload) -> bytes:
+    """Validate a payload to be appended, and return it as `bytes`. Raises `WrongTypeError`, `RecordTooLargeError`."""
+    if type(data) is not bytes:
+        data = _copied(data)
+    if len(data) > LARGEST_PAYLOAD:
+        check_size((data,), LARGEST_PAYLOAD)
+    return data
+
+
+def checked_record(
+    value: Payload | None,
+    key: Payload | Omitted | None,
+    headers: HeadersArgument | Omitted | None,
+    timestamp: datetime | int | Omitted | None,
+    keyed: bool,
+) -> bytes:
+    """Validate the arguments of an append and return the payload to store. If the stream stores keys and `key`,
+    `headers` or `timestamp` is passed (even as None), the payload encodes all four fields. Otherwise it is `value`."""
+    if key is OMITTED and headers is OMITTED and timestamp is OMITTED and value is not None:
+        return checked_payload(value)
+    key = None if key is OMITTED else key
+    headers = None if headers is OMITTED else headers
+    timestamp = None if timestamp is OMITTED else timestamp
+    if key is None and headers is None and timestamp is None:
+        if value is None:
+            wrong_type("a record without a key", "bytes, bytearray or memoryview", value)
+        data = checked_payload(value)
+        return checked_payload(encode_keyed(data)) if keyed else data
+    if not keyed:
+        raise IncorrectParameterError(
+            "key, headers and timestamp need a keyed stream: pass keyed=True to open_writer, or set the codec kv1 in "
+            "the stream's policy"
+        )
+    if isinstance(timestamp, datetime):
+        timestamp = epoch_ms(timestamp)
+    elif timestamp is not None:
+        check_integer("a timestamp that is no datetime (milliseconds since 1970)", timestamp)
+    encoded = encode_keyed(_optional("the value", value), _optional("the key", key), _headers(headers), timestamp)
+    return checked_payload(encoded)
+
+
+def _optional(what: str, data: object) -> bytes | None:
+    if data is None:
+        return None
+    if not isinstance(data, bytes | bytearray | memoryview):
+        wrong_type(what, "bytes or None", data)
+    return bytes(data)
+
+
+def _headers(headers: object) -> list[tuple[str, bytes | None]]:
+    if headers is None:
+        return []
+    if not isinstance(headers, Iterable):
+        wrong_type("the headers", "a mapping or a list of (name, value) pairs", headers)
+    found = []
+    for header in headers.items() if isinstance(headers, Mapping) else headers:
+        match header:
+            case (str(name), value):
+                found.append((name, _optional(f"header {name!r}", value)))
+            case _:
+                wrong_type("a header", "a pair whose name is a str", header)
+    return found
+
+
+def checked_batch(
+    payloads: Iterable[Payload], txid: int | None, txids: Iterable[int] | None, as_sets: bool
+) -> tuple[list[bytes], int | list[int] | None]:
+    """Validate the arguments of `append_batch`, and return copies of the payloads and transaction ids."""
+    if isinstance(payloads, bytes | bytearray | memoryview | str | KeyedRecord):
+        raise WrongTypeError(
+            f"append_batch takes a sequence of records, not a single {type(payloads).__name__}: use append, or put it "
+            "into a list"
+        )
+    check_payloads(payloads)
+    copied = [data if type(data) is bytes else _copied(data) for data in payloads]
+    check_size(copied, LARGEST_SET - LENGTH_SIZE if as_sets else LARGEST_PAYLOAD)
+    if txids is None:
+        return copied, checked_txid(txid)
+    if as_sets:
+        raise IncorrectParameterError("a record set has one transaction id: pass txid instead of txids")
+    try:
+        return copied, list(map(index, txids))
+    except TypeError as error:
+        raise WrongTypeError(f"txids must be a sequence of integers: {error}") from None
+
+
+def checked_txid(txid: int | None) -> int | None:
+    """Convert a transaction id of any integer type, such as NumPy's, to an int. None is returned unchanged."""
+    try:
+        return None if txid is None else index(txid)
+    except TypeError:
+        raise WrongTypeError(f"the transaction id must be an int, not {type(txid).__name__}") from None
+
+
+def chunks(
+    payloads: Iterable[Payload], checked: Callable[[Payload], bytes], max_count: int, max_bytes: int
+) -> Iterator[list[bytes]]:
+    """Validate payloads and yield them in lists of limited count and size. If validation or iteration fails, the
+    payloads collected so far are yielded before the error is raised."""
+    chunk: list[bytes] = []
+    size = 0
+    try:
+        for data in payloads:
+            payload = checked(data)
+            chunk.append(payload)
+            size += len(payload)
+            if len(chunk) >= max_count or size >= max_bytes:
+                yield chunk
+                chunk, size = [], 0
+    except GeneratorExit:
+        raise
+    except BaseException:
+        if chunk:
+            yield chunk
+        raise
+    if chunk:
+        yield chunk

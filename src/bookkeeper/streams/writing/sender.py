@@ -1,0 +1,479 @@
+"""The task that does all of a stream writer's I/O (spec streams §8, §15.6).
+
+It takes batches and commands from the writer's queue in order, packs and sends entries, rolls segments and releases the
+stream at the end. Callers only await futures, so cancelling them cannot interrupt a step.
+
+A partly filled entry is sent at once if nothing is in flight, else with the next acknowledgement or after `linger`.
+When the last records are acknowledged and none follows within `linger`, a control record makes them visible.
+
+A roll starts the next segment and completes the current one before it sends anything else. So all batches in flight
+belong to one segment. That is what makes reopening exact: recovery fixes that segment's record count, the records up
+to that count are stored at the positions they were given, and the others are not stored and are sent again. The
+writer keeps its lock meanwhile, and `SegmentStore.reload` refuses if another owner has the lock or changed the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from typing import NamedTuple
+
+from ...errors import (
+    AccessError,
+    BKError,
+    BookKeeperError,
+    ClientClosedError,
+    ClientError,
+    LockError,
+    NotEnoughBookiesError,
+    NotOwnerError,
+    StreamError,
+    StreamStateError,
+)
+from ...runtime.api import Runtime
+from ...runtime.waiting.backoff import Backoff, Pauses
+from ..errors import SegmentLimitError, StreamClosedError, TransmitError, transmit_error
+from ..formats.records import END_TXID
+from ..policies.writing import Visibility, WritePolicy
+from ..segments.recovery import recover_stream
+from ..segments.store import SegmentStore, check_first_txid, next_number, start_sequence_id
+from .accumulator import BATCH_BYTES, Accumulator, Action, Batch, Command, fail_future
+from .ownership import Ownership
+from .packing import Run
+from .segment_writer import SegmentWriter
+
+log = logging.getLogger(__name__)
+
+REOPEN_BACKOFF = Backoff(first=0.05, longest=2.0)
+ROLL_RETRY_SECONDS = 10.0
+LEAVE_SECONDS = 2.0
+"""A writer leaves a read-only bookie after one to two times this delay, which spreads the rolls of many streams."""
+RELEASE_GRACE_SECONDS = 2.0
+"""A failure is reported after the lock is released, so that the caller can reopen at once, but no later than this."""
+
+
+class _Sent(NamedTuple):
+    batch: Batch
+    runs: list[Run]
+    offset: int
+    """Records of the segment before these."""
+
+
+class _Timer:
+    """A one-shot timer that wakes a stream writer's sending task. `expired` stays true until the timer is reset."""
+
+    def __init__(self, wakeup: asyncio.Event) -> None:
+        self._wakeup = wakeup
+        self._handle: asyncio.TimerHandle | None = None
+        self.expired = False
+
+    def start(self, seconds: float) -> None:
+        """Wake the sender after `seconds`. Does nothing if the timer was already started since its last reset."""
+        if self._handle is None:
+            self._handle = asyncio.get_running_loop().call_later(seconds, self.expire)
+
+    def expire(self) -> None:
+        self.expired = True
+        self._wakeup.set()
+
+    def reset(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self._handle, self.expired = None, False
+
+
+class Sender:
+    """The background task that does a stream writer's I/O. After a transient failure it reopens the stream, and gives
+    up once `reopen_timeout` seconds pass without progress."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        store: SegmentStore,
+        policy: WritePolicy,
+        queue: Accumulator,
+        reopen_timeout: float,
+        ownership: Ownership,
+    ) -> None:
+        self._ownership = ownership
+        self._runtime = runtime
+        self._store = store
+        self._policy = policy
+        self._queue = queue
+        self._segment: SegmentWriter | None = None
+        self._next: SegmentWriter | None = None
+        """Set only during a roll."""
+        self._in_flight: deque[_Sent] = deque()
+        self._linger = _Timer(queue.wakeup)
+        self._roll_timer = _Timer(queue.wakeup)
+        self._leave_timer = _Timer(queue.wakeup)
+        self._roll_postponed = False
+        self._was_stranded = False
+        """Whether a roll has completed a segment without a successor, and none has started since."""
+        self._first_sent_at: float | None = None
+        """When the current segment got its first record."""
+        self._sealed = False
+        self._last_txid = queue.txids.last
+        self._reopen_timeout = reopen_timeout
+        self._outage_deadline: float | None = None
+        self._pauses = Pauses(REOPEN_BACKOFF)
+        self._interruptible = False
+        self.failure: Exception | None = None
+        self.task = runtime.spawn(self._run(), name="stream writer:sender")
+
+    def abort(self, cause: Exception | None = None) -> None:
+        """Fail all pending appends and release the stream. `cause` is the error, or None for a requested abort."""
+        self._queue.fail(self._stop(cause or StreamClosedError("the writer was aborted"), voluntary=cause is None))
+        if self._interruptible:
+            self._interruptible = False
+            self.task.cancel()
+
+    @property
+    def segment(self) -> SegmentWriter | None:
+        """The segment that records are sent to."""
+        return self._segment
+
+    @property
+    def store(self) -> SegmentStore:
+        return self._store
+
+    def set_policy(self, policy: WritePolicy) -> None:
+        """Change the write policy: its roll limits apply to the open segment, everything else from the next one on."""
+        self._policy = policy
+        if self._first_sent_at is not None and not self._roll_postponed:
+            self._roll_timer.reset()
+            if policy.roll_age is not None:
+                self._roll_timer.start(max(self._first_sent_at + policy.roll_age - self._runtime.now(), 0))
+        self._queue.wakeup.set()
+
+    # --- life cycle ---
+
+    async def _run(self) -> None:
+        try:
+            if self.failure is None:
+                self._interruptible = True
+                with self._store.watch_read_only(self._check_bookies):
+                    await self._serve_and_reopen()
+        except asyncio.CancelledError:
+            if self._interruptible:  # not by `abort`: the event loop is shutting down
+                self._end_with_loop()
+                raise
+            self.task.uncancel()
+        except Exception as error:
+            # Without enough bookies, every attempt to open a writer ends here, and its caller receives the error.
+            level = logging.DEBUG if isinstance(error, NotEnoughBookiesError) else logging.WARNING
+            log.log(level, "stream writer failed: %s", error, exc_info=not isinstance(error, BookKeeperError))
+            self._stop(error)
+        self._interruptible = False
+        failure = self.failure or StreamClosedError("the writer is closed")
+        self._ownership.end(failure, voluntary=True)
+        grace = asyncio.get_running_loop().call_later(RELEASE_GRACE_SECONDS, self._queue.fail, failure)
+        try:
+            await self._abandon_segments()
+            await self._store.release()
+        finally:
+            grace.cancel()
+            self._queue.fail(failure)
+
+    def _end_with_loop(self) -> None:
+        error = self._stop(StreamClosedError("the writer was not closed before its event loop ended"), voluntary=True)
+        if count := self._queue.unstored:
+            log.warning("%d appended records may be lost: %s; call close() or flush() first", count, error)
+        self._queue.fail(error)
+
+    def _stop(self, error: Exception, *, voluntary: bool = False) -> Exception:
+        """Mark the writer as failed so that it rejects further appends. Return the first error that stopped it."""
+        if self.failure is None:
+            self.failure = error
+            self._ownership.end(error, voluntary=voluntary)
+            self._queue.refusal = (
+                error
+                if isinstance(error, StreamError)
+                else StreamClosedError(f"the writer has failed: {error}; open a new one")
+            )
+        self._queue.ready.extendleft(sent.batch for sent in reversed(self._in_flight))
+        self._in_flight.clear()
+        return self.failure
+
+    async def _abandon_segments(self) -> None:
+        self._reset_timers()
+        for segment in (self._segment, self._next):
+            if segment is not None:
+                await segment.abandon()
+
+    def _reset_timers(self) -> None:
+        self._linger.reset()
+        self._roll_timer.reset()
+        self._leave_timer.reset()
+        self._roll_postponed, self._first_sent_at = False, None
+
+    async def _serve_and_reopen(self) -> None:
+        while True:
+            try:
+                return await self._serve()
+            except BookKeeperError as error:
+                if not self._reopen_timeout:
+                    raise
+                cause = error
+            await self._reopen(cause)
+
+    # --- sending ---
+
+    async def _serve(self) -> None:
+        """Process the writer's queued batches and commands until it closes. An item leaves the queue only once it is
+        sent or done, so that it is not lost if the stream must be reopened."""
+        queue, sent_bytes = self._queue, 0
+        while self.failure is None:
+            queue.wakeup.clear()
+            segment = self._segment
+            if segment is not None:
+                segment.check()
+            item = queue.ready[0] if queue.ready else None
+            if isinstance(item, Command):
+                await self._execute(item)
+                if item.action in (Action.SEAL, Action.CLOSE):
+                    return
+            elif segment is not None and self._is_roll_due(segment):
+                await self._roll(segment)
+            elif segment is not None and self._leave_timer.expired:
+                await self._leave_read_only(segment)
+            elif item is not None:
+                await self._send(item)
+                if (sent_bytes := sent_bytes + item.size) >= BATCH_BYTES:
+                    sent_bytes = 0
+                    await asyncio.sleep(0)
+            elif segment is None or not await self._send_remainder(segment):
+                if not self._in_flight:
+                    self._progress()
+                sent_bytes = 0
+                await queue.wakeup.wait()
+
+    async def _send(self, batch: Batch) -> None:
+        if self._segment is None:
+            self._segment = await self._start(batch.txids[batch.stored])
+            self._check_bookies()
+        packer = self._segment.packer
+        offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
+        if not packer.has_buffered:
+            self._linger.reset()
+        if batch.encoded is not None:
+            assert not self._reopen_timeout  # encoded records cannot be sent again from the middle
+            entries, runs = packer.add_encoded(batch.encoded)
+        else:
+            entries, runs = packer.add_sets(payloads, txids[0]) if batch.as_sets else packer.add(payloads, txids)
+        self._queue.pop()
+        self._last_txid = txids[-1]
+        self._in_flight.append(_Sent(batch, runs, offset))
+        if self._first_sent_at is None:
+            self._first_sent_at = self._runtime.now()
+        if self._policy.roll_age is not None:
+            self._roll_timer.start(self._policy.roll_age)
+        await self._segment.send(entries)
+
+    async def _send_remainder(self, segment: SegmentWriter) -> bool:
+        """Flush the partly filled entry if a flush is due. If no records are buffered, the flush is a control record
+        that makes earlier records visible to readers. Return whether anything was sent."""
+        packer, visibility = segment.packer, self._policy.visibility
+        if self._ownership.in_doubt:
+            visibility = Visibility.ACK  # hidden records without a lock would look like a dead writer's
+        if packer.has_buffered:
+            due = segment.idle
+        elif segment.idle and segment.has_invisible and visibility is not Visibility.MANUAL:
+            due = visibility is Visibility.ACK
+        else:
+            self._linger.reset()
+            return False
+        if not due and not self._linger.expired:
+            self._linger.start(self._policy.linger)
+            return False
+        self._linger.reset()
+        await segment.send(packer.seal() or packer.control())
+        return True
+
+    def _on_response(self) -> None:
+        segment = self._segment
+        assert segment is not None
+        done = segment.visible if self._policy.visibility is Visibility.ACK else segment.acknowledged
+        while self._in_flight and self._in_flight[0].runs[-1].first.entry <= done:
+            batch, runs, _ = self._in_flight.popleft()
+            batch.runs += runs
+            batch.stored = batch.count
+            self._queue.complete(batch)
+            self._progress()
+        if segment.packer.has_buffered:
+            self._linger.expire()
+        self._queue.wakeup.set()
+
+    async def _flush(self, segment: SegmentWriter) -> None:
+        await segment.send(segment.packer.seal())
+        while segment.has_invisible or not segment.idle:
+            self._queue.wakeup.clear()
+            segment.check()
+            if segment.idle:
+                await segment.send(segment.packer.control())
+            else:
+                await self._queue.wakeup.wait()
+        assert not self._in_flight
+
+    # --- commands and segments ---
+
+    async def _execute(self, command: Command) -> None:
+        if command.action is Action.SEAL and not self._sealed:
+            self._segment = self._segment or await self._start(END_TXID)
+            await self._segment.send(self._segment.packer.end())
+        segment, refusal = self._segment, None
+        if segment is not None:
+            if command.action is Action.FLUSH:
+                await self._flush(segment)
+                if self._is_roll_due(segment):
+                    await self._roll(segment)
+            elif command.action is not Action.ROLL:
+                await self._finish(segment)
+            elif segment.packer.last is not None:
+                refusal = await self._roll(segment)
+        self._queue.pop()
+        if command.action is Action.SEAL:
+            self._queue.txids.last = END_TXID
+        if refusal is None:
+            command.future.set_result(self._last_txid)
+        else:
+            fail_future(command.future, refusal)
+
+    def _is_roll_due(self, segment: SegmentWriter) -> bool:
+        if self._roll_timer.expired or self._roll_postponed:
+            return self._roll_timer.expired
+        return self._policy.is_roll_due(size=segment.size, records=segment.packer.records, age=0)
+
+    async def _start(self, first_txid: int) -> SegmentWriter:
+        state = await self._store.load()
+        check_first_txid(state, first_txid)
+        try:
+            metadata, ledger = await self._store.start(next_number(state), first_txid)
+        except NotEnoughBookiesError as error:
+            if self._was_stranded:  # an append fails in the same way, whether or not its segment was completed
+                raise transmit_error(f"an entry of the stream could not be stored: {error}", error.code) from error
+            raise
+        self._was_stranded = False
+        return SegmentWriter(metadata, ledger, self._policy, self._on_response)
+
+    async def _roll(self, segment: SegmentWriter) -> BookKeeperError | None:
+        """Switch to a new segment and return None. If the roll must be postponed, return the error that prevents it.
+
+        A segment that read-only bookies cannot extend is completed without a successor. Otherwise retention could not
+        delete it to free their disks. The next record then starts a segment.
+        """
+        await segment.send(segment.packer.seal())
+        try:
+            self._next = await self._start(segment.packer.last_txid)
+        except (NotEnoughBookiesError, SegmentLimitError) as error:
+            if isinstance(error, SegmentLimitError) or not segment.is_stranded(self._store):
+                log.warning("postponing the roll of segment %d: %s", segment.metadata.number, error)
+                self._roll_postponed = True
+                self._roll_timer.reset()
+                self._roll_timer.start(ROLL_RETRY_SECONDS)
+                return error
+            self._was_stranded = True
+        await self._finish(segment)
+        return None
+
+    async def _finish(self, segment: SegmentWriter) -> None:
+        """Complete the current segment. An empty one is removed, and its number is used again."""
+        await self._flush(segment)
+        await segment.close()
+        if segment.packer.last is None:
+            await self._store.remove(segment.metadata)
+        else:
+            segments = (await self._store.load()).segments
+            completed = segment.metadata.complete(
+                last_txid=segment.packer.last_txid,
+                records=segment.packer.sealed_records,
+                last=segment.packer.last,
+                completed_ms=self._runtime.wall_ms(),
+                start_sequence_id=start_sequence_id(segments, segment.metadata.number),
+            )
+            await self._store.complete(completed)
+        self._segment, self._next = self._next, None
+        self._reset_timers()
+        self._check_bookies()
+
+    def _check_bookies(self) -> None:
+        if (segment := self._segment) is not None and self._store.has_read_only(segment.ledger):
+            self._leave_timer.start(LEAVE_SECONDS * (1 + segment.ledger.id % 64 / 64))
+
+    async def _leave_read_only(self, segment: SegmentWriter) -> None:
+        """End a segment that has a read-only bookie, so that the bookie can be drained. A busy writer has replaced
+        it by now. Without a spare bookie or the metadata store, the segment stays, and is checked again later."""
+        if not (self._roll_postponed or self._ownership.in_doubt) and self._store.can_leave_read_only(segment.ledger):
+            log.info(
+                "ending segment %d, because ledger %d has a read-only bookie",
+                segment.metadata.number,
+                segment.ledger.id,
+            )
+            await (self._roll(segment) if segment.packer.records else self._finish(segment))
+        self._leave_timer.reset()
+        self._check_bookies()
+
+    # --- reopening ---
+
+    def _progress(self) -> None:
+        self._outage_deadline = None
+        self._pauses.reset()
+
+    async def _reopen(self, cause: BookKeeperError) -> None:
+        """Recover the writer's open segments after a failure so that it can continue. Retry until an error is permanent
+        or `reopen_timeout` has passed, then raise the last error."""
+        if self._outage_deadline is None:
+            self._outage_deadline = self._runtime.now() + self._reopen_timeout
+        while self.failure is None and _is_transient(cause) and self._runtime.now() < self._outage_deadline:
+            log.warning("reopening the stream writer: %s", cause)
+            await self._abandon_segments()
+            await asyncio.sleep(self._pauses.next())
+            reloaded = False
+            try:
+                await self._store.reload()
+                reloaded = True
+                return await self._recover()
+            except BookKeeperError as error:
+                if isinstance(error, NotOwnerError) and not reloaded:
+                    raise
+                cause = error
+        raise cause
+
+    async def _recover(self) -> None:
+        segments = await recover_stream(self._store, self._runtime.wall_ms())
+        self._sealed = bool(segments) and segments[-1].last_txid == END_TXID
+        if (failed := self._segment) is not None:
+            stored = sum(each.records for each in segments if each.ledger_id == failed.metadata.ledger_id)
+            if not failed.acknowledged_records <= stored <= failed.packer.sealed_records:
+                raise StreamStateError(
+                    f"recovery found {stored} records in segment {failed.metadata.number}, but "
+                    f"{failed.acknowledged_records} were acknowledged; run `bookkeeper stream verify`"
+                )
+            self._requeue(stored)
+        self._segment = self._next = None
+
+    def _requeue(self, stored: int) -> None:
+        """Acknowledge the segment's first `stored` records, and put the others back at the front of the queue."""
+        unsent = []
+        while self._in_flight:
+            batch, runs, offset = self._in_flight.popleft()
+            for first, records in runs:
+                if (count := min(records, stored - offset)) > 0:
+                    batch.runs.append(Run(first, count))
+                    batch.stored += count
+                    self._progress()
+                offset += records
+            if batch.stored == len(batch.payloads):
+                self._queue.complete(batch)
+            else:
+                unsent.append(batch)
+        self._queue.ready.extendleft(reversed(unsent))
+
+
+def _is_transient(error: BookKeeperError) -> bool:
+    """Return whether reopening the writer may overcome an error. This includes `NotOwnerError`, which autorecovery or
+    the writer's own delayed metadata update can cause without another writer taking over."""
+    if isinstance(error, ClientClosedError | ClientError | AccessError):
+        return False
+    return isinstance(error, BKError | TransmitError | NotOwnerError | LockError)
