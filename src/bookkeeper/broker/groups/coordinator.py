@@ -9,17 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ... import SegmentLimitError, StreamPolicy, StreamWriter, WritePolicy
+from ... import SegmentLimitError
 from ...errors import BookKeeperError, NotEnoughBookiesError
 from ...runtime import TaskScope
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
-from ...streams.stream import Stream
-from ...streams.topics.catalog import LOCK_SECONDS
 from ...streams.topics.groups import (
     Change,
     StoredGroup,
@@ -31,11 +28,12 @@ from ...streams.topics.groups import (
     replay,
     snapshot_change,
 )
+from ...streams.topics.partition_writer import GroupLogWriter
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
-from ..partitions.partition import UNWRITABLE_SECONDS, Shared, close_writer, writer_policy
+from ..partitions.partition import UNWRITABLE_SECONDS, Shared
 from .group import Group
 
 log = logging.getLogger(__name__)
@@ -47,10 +45,6 @@ SNAPSHOT_SEGMENTS = 16
 LOAD_WAIT_SECONDS = 2.0
 UNBOUNDED = 1 << 60
 """The writer's queue limit. The real bound is that each connection has at most one change in flight."""
-
-
-def _unbounded_policy(stored: StreamPolicy) -> WritePolicy:
-    return replace(writer_policy(stored), pending_bytes=UNBOUNDED)
 
 
 class Coordinator:
@@ -65,7 +59,7 @@ class Coordinator:
         self._shared = shared
         self._runtime = shared.runtime
         self._name = topic.stream(index)
-        self._writer: StreamWriter | None = None
+        self._writer: GroupLogWriter | None = None
         """Set while the state is loaded."""
         self._latest: asyncio.Future[DLSN] | None = None
         """The write of the newest change."""
@@ -174,7 +168,7 @@ class Coordinator:
         try:
             if self._writer is None:
                 raise KafkaError(Code.NOT_COORDINATOR)
-            return [self._writer.append_nowait(record) for record in records]
+            return [self._writer.append(record) for record in records]
         except BookKeeperError as error:
             failed: asyncio.Future[DLSN] = asyncio.get_running_loop().create_future()
             failed.set_exception(error)
@@ -191,8 +185,7 @@ class Coordinator:
         writer = None
         try:
             with self._loads.request():
-                stream = await Stream.load(namespace.context, self._name)
-                writer = await stream.open_writer(await stream.lock(LOCK_SECONDS), _unbounded_policy)
+                writer = await GroupLogWriter.open(namespace, self._name, UNBOUNDED)
                 self.stored, size, self._first_segment = await replay(namespace, self._name)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._clock.read()
@@ -200,17 +193,16 @@ class Coordinator:
             for group_id in self.stored:
                 self.group(group_id)
             self._loaded.set()
-            ended = writer.lock_requested(), writer.ownership_lost(in_doubt=True)
-            await first_completed([*ended, self._maintain(stream, writer)])
+            await first_completed([*writer.reasons_to_close(), self._maintain(writer)])
         finally:
             self._writer, groups, self.groups, self.stored = None, self.groups, {}, {}
             self._loaded.clear()
             for group in groups.values():
                 group.close(Code.NOT_COORDINATOR)
             if writer is not None:
-                await close_writer(writer)
+                await writer.close()
 
-    async def _maintain(self, stream: Stream, writer: StreamWriter) -> None:
+    async def _maintain(self, writer: GroupLogWriter) -> None:
         config = self._shared.config
         interval = (config.offsets_retention_check_interval_ms or config.log_retention_check_interval_ms) / 1000
 
@@ -218,14 +210,14 @@ class Coordinator:
             await first_completed([asyncio.sleep(interval), self._snapshot_due.wait()])
             self._snapshot_due.clear()
             await self._expire()
-            segments = await stream.context.logs.max_segment(self._name)
+            segments = await writer.last_segment()
             self._first_segment = self._first_segment or segments
             if self._bytes_to_snapshot <= 0 or segments - self._first_segment >= SNAPSHOT_SEGMENTS:
-                await self._snapshot(stream, writer)
+                await self._snapshot(writer)
 
         await repeat(f"compacting {self._name}", step, min(interval, 1.0))
 
-    async def _snapshot(self, stream: Stream, writer: StreamWriter) -> None:
+    async def _snapshot(self, writer: GroupLogWriter) -> None:
         """Compact the offsets partition: write all groups to a new segment, then truncate the earlier segments."""
         try:
             await writer.roll()
@@ -236,7 +228,7 @@ class Coordinator:
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
         self._first_segment = writes[0].result().segment
-        await stream.truncate(DLSN(self._first_segment, 0, 0))
+        await writer.truncate(self._first_segment)
 
     async def _expire(self) -> None:
         """Drop the offsets of deleted topics and of topics that a group has left, and groups that are long unused."""

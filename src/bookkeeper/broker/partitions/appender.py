@@ -7,22 +7,17 @@ taken from it.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ... import Compression, EndOfStreamError, StreamWriter
+from ... import EndOfStreamError
 from ...runtime import Runtime
-from ...streams.formats.codec import MAX_BODY_BYTES
-from ...streams.formats.entry import encode_entry
 from ...streams.formats.producers import BatchMarker
-from ...streams.formats.records import CONTROL, END_TXID, encode_record, leading_control_size
+from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.segment import PRODUCER_STATE
-from ...streams.policies.writing import LARGEST_BODY
-from ...streams.writing.accumulator import Positions
-from ...streams.writing.packing import EncodedEntry
+from ...streams.topics.partition_writer import Acknowledgement, Entry, PartitionWriter
 from ..cluster.epochs import LeaderEpoch
 from ..encoding.batches import ProducedBatch, codec_of, with_offset
 from ..encoding.transcode import EntryBuilder, value_prefixes
@@ -61,7 +56,7 @@ class _Append:
     epoch: int = 0
     segment_bytes: int = 0
 
-    def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:
+    def encode(self, position: int, entry: int) -> Sequence[Entry]:
         return self.appender.encode(self, position, entry)
 
 
@@ -74,7 +69,7 @@ class Appender:
     def __init__(
         self,
         runtime: Runtime,
-        writer: StreamWriter,
+        writer: PartitionWriter,
         partition_log: Log,
         table: ProducerTable,
         cache: TailCache,
@@ -83,14 +78,14 @@ class Appender:
     ) -> None:
         self.writer = writer
         self._runtime = runtime
-        self._clock = partition_log.stream.context.ledgers.clock
+        self._clock = writer.clock
         self._log = partition_log
         self._accepted, self._logged = table, table.copy()
         self._cache = cache
         self._epoch = epoch
         self._expiration_ms = expiration_ms
         self._next_offset = partition_log.end
-        self._latest: asyncio.Future[Positions] | None = None
+        self._latest: Acknowledgement | None = None
         self._bytes_to_snapshot = self._snapshot_entry = 0
         self.written = (0, 0)
         """The number of the segment with the newest acknowledged batch, and its size in bytes up to that batch."""
@@ -122,7 +117,7 @@ class Appender:
         floor = max(self.writer.last_txid, 0)
         txids = max(floor, batch.summary.first_time), max(floor, batch.summary.max_time)
         append = _Append(batch, marker, self._next_offset, batch.record_count - stored, batch.size, *txids, self)
-        self._latest = self.writer.core.append_encoded(append)
+        self._latest = self.writer.append(append)
         self._next_offset += append.count
         offset = append.offset
         if batch.producer_id >= 0:
@@ -131,8 +126,8 @@ class Appender:
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
         """Return the error to send if a produced batch does not fit the stream writer's codec or schema, else None."""
-        stream, schema = self._log.name, self.writer.core.schema
-        if not (self.writer.core.keyed or batch.summary.values_only):
+        stream, schema = self._log.name, self.writer.schema
+        if not (self.writer.keyed or batch.summary.values_only):
             return KafkaError(
                 Code.INVALID_RECORD,
                 f"stream {stream} cannot store keys, headers or null values; convert it with `bookkeeper stream policy "
@@ -149,23 +144,23 @@ class Appender:
         else:
             self._latest.add_done_callback(lambda latest: done(_failure(latest) or outcome))
 
-    def _acknowledged(self, append: _Append, offset: int, done: Outcome, future: asyncio.Future[Positions]) -> None:
+    def _acknowledged(self, append: _Append, offset: int, done: Outcome, future: Acknowledgement) -> None:
         if (failure := _failure(future)) is not None:
             done(failure)
             return
         positions, end = future.result(), append.offset + append.count
         assert positions.sequence_ids == range(append.offset, end)
-        if not append.marker.skipped and self.writer.core.keyed:  # otherwise the stored records differ from the batch
+        if not append.marker.skipped and self.writer.keyed:  # otherwise the stored records differ from the batch
             self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, append.epoch))
         self.written = positions.first.segment, append.segment_bytes
         self._log.advance(end, positions.runs[-1].first)
         done(offset)
 
-    def encode(self, append: _Append, position: int, entry: int) -> list[EncodedEntry]:
+    def encode(self, append: _Append, position: int, entry: int) -> list[Entry]:
         """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
         batch, entries, prefix = append.batch, [], b""
-        segment = self.writer.core.open_segment
-        append.epoch = self._epoch.issued(segment.metadata.ledger_id)
+        ledger_id, segment_bytes = self.writer.open_segment
+        append.epoch = self._epoch.issued(ledger_id)
         tiny = self._runtime.buggify("broker: an entry for each record", 0.2)
         due = entry >= self._snapshot_entry or self._bytes_to_snapshot <= 0
         if entry == 0 or due or self._runtime.buggify("broker: early producer snapshot"):
@@ -177,21 +172,12 @@ class Appender:
             if tiny or len(batch.records) >= INLINE_MARKER_BELOW:
                 entries.append((prefix, 0))
                 prefix = b""
-        builder = EntryBuilder(self.writer.core.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
+        builder = EntryBuilder(self.writer.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
         skip, same_time = append.marker.skipped, batch.append_time >= 0
         entries += builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
-        encoded = [self._envelop(body, count, codec_of(batch.data) if count else 0) for body, count in entries]
-        append.segment_bytes = segment.size + sum([len(each.payload) for each in encoded])
+        encoded = [self.writer.entry(body, count, codec_of(batch.data) if count else 0) for body, count in entries]
+        append.segment_bytes = segment_bytes + sum([len(each.payload) for each in encoded])
         return encoded
-
-    def _envelop(self, body: bytes, count: int, codec: int) -> EncodedEntry:
-        """Wrap `count` encoded records in a ledger entry, using LZ4 if the producer or stream asks for compression."""
-        assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
-        compression = Compression.LZ4 if codec else self.writer.core.policy.compression
-        payload = encode_entry(body, compression, codec)
-        if compression is Compression.LZ4 and len(payload) > len(body):
-            payload = encode_entry(body, Compression.NONE, codec)
-        return EncodedEntry(payload, count, 1 if leading_control_size(body) else 0)
 
     def _snapshot(self, entry: int) -> bytes:
         now = self._clock.cached()
@@ -204,7 +190,7 @@ class Appender:
         return snapshot
 
 
-def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
+def _failure(future: Acknowledgement) -> KafkaError | None:
     """Return an append's Kafka error, or None on success. REQUEST_TIMED_OUT means the batch may have been stored."""
     error = future.exception()
     return None if error is None else kafka_error(error, Code.REQUEST_TIMED_OUT)

@@ -8,14 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from contextlib import suppress
 from functools import partial
 
-from ...errors import BookKeeperError, NotOwnerError, StreamConflictError
+from ...errors import BookKeeperError, StreamConflictError
 from ...runtime import Runtime, TaskScope
-from ...streams.names.windows import NEWEST
-from ...streams.stream import Stream
-from ...streams.topics.configs import compaction_policy
+from ...streams.topics.partition_maintenance import PartitionMaintenance
 from ...streams.topics.topic import Topic
 from ..cluster.membership import repeat
 from .partition import Partitions, Shared
@@ -61,7 +58,7 @@ class Cleaner:
         """The stream that is being compacted."""
         self.failing: set[str] = set()
         """The streams whose latest attempt failed."""
-        self._context = shared.namespace.context
+        self._namespace = shared.namespace
         self._config = shared.config
         self._cluster = shared.cluster
         self._partitions = partitions
@@ -79,7 +76,7 @@ class Cleaner:
 
     async def _run_round(self) -> None:
         led = self._schedules.select(topic for topic in self._cluster.topics.values() if topic.compaction_enabled)
-        merges = bool(led) and await self._context.defaults.merging_enabled()
+        merges = bool(led) and await self._namespace.context.defaults.merging_enabled()
         self.failing &= {topic.stream(index) for topic, index, _ in led}
         for topic, index, schedule in led:
             try:
@@ -106,34 +103,19 @@ class Cleaner:
 
         async def pause(size: int) -> None:
             if not self._is_current(topic, index):
-                raise StreamConflictError(f"{stream.name} has another leader or policy")
+                raise StreamConflictError(f"{name} has another leader or policy")
             if self.running is None:
-                self.running = stream.name
-                log.info("compacting %s", stream.name)
+                self.running = name
+                log.info("compacting %s", name)
             await self._throttle.pause(size)
 
-        stream = await Stream.load(self._context, topic.stream(index))
-        await schedule.watch("policy", stream.settings.watch())
-        await schedule.watch("segments", stream.segment_changes())
-        await self._cluster.catalog.store_compaction(topic, index)
-        policy = compaction_policy(topic)
-        recheck = policy is not None and await self._complete_foreign_segment(stream, topic, index)
-        done = await stream.compact(policy, in_force, memory=self._config.log_cleaner_dedupe_buffer_size, pause=pause)
+        name, written = topic.stream(index), partial(self._partitions.written, topic, index)
+        maintenance = PartitionMaintenance(
+            self._namespace, self._cluster.catalog, topic, index, schedule.watch, in_force
+        )
+        done = await maintenance.compact(written, self._config.log_cleaner_dedupe_buffer_size, pause)
         self.totals.update(runs=int(done.segments > 0), removed_records=done.removed, deleted_ledgers=len(done.deleted))
         self.totals.update(read_bytes=done.bytes_read, written_bytes=done.bytes_written + done.bytes_merged)
         if self.running:
-            log.info("compacted %s: removed %d records, wrote %d bytes", stream.name, done.removed, done.bytes_written)
-        return 0 if recheck else done.due_in
-
-    async def _complete_foreign_segment(self, stream: Stream, topic: Topic, index: int) -> bool:
-        """Recover a segment that a dead writer left open, so that it can be compacted. Return whether any writer other
-        than this broker, dead or alive, had a segment open."""
-        partition = self._partitions.open.get((topic.name, index))
-        if partition is not None and partition.appender is not None:
-            return False
-        if all(each.completed for each in (await stream.segments.listed(NEWEST))[-2:]):
-            return False
-        if await stream.owner() is None:
-            with suppress(NotOwnerError):
-                await stream.recover(0)
-        return True
+            log.info("compacted %s: removed %d records, wrote %d bytes", name, done.removed, done.bytes_written)
+        return done.due_in

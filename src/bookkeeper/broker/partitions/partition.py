@@ -14,17 +14,18 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 
-from ... import Namespace, StreamPolicy, StreamWriter, WritePolicy
-from ...errors import BookKeeperError, NotOwnerError, StreamNotFoundError
+from ... import Namespace
+from ...errors import StreamNotFoundError
 from ...metadata.walking import gather_bounded
 from ...runtime import Runtime, TaskScope
 from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
 from ...streams.reading.seek import find_offset_at_latest_time, find_offset_at_time
-from ...streams.topics.catalog import LOCK_SECONDS
+from ...streams.topics.partition_writer import PartitionWriter
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ...streams.topics.topic import State as TopicState
 from ..cluster.membership import Cluster, ProducerIds, repeat
@@ -38,9 +39,6 @@ from .outages import Outage
 
 log = logging.getLogger(__name__)
 
-VISIBILITY_SECONDS = 0.05
-"""Native readers see the last record this long after its acknowledgement. A shorter time costs more adds."""
-
 MAX_WAITING_BYTES = 32 << 20
 """The limit on batches queued for a partition without a writer, so that it cannot block the other partitions."""
 
@@ -51,7 +49,6 @@ UNWRITABLE_SECONDS = 60.0
 """How long a failed write counts in the metrics if no other write follows."""
 
 READY_SECONDS = 10.0
-CLOSE_SECONDS = 10.0
 IDLE_SECONDS = 300.0
 
 PREFETCH_AFTER = 4
@@ -74,21 +71,6 @@ class Shared:
     cache: TailCache
     archives: ArchiveCursors
     responses: Pool
-
-
-def writer_policy(stored: StreamPolicy) -> WritePolicy:
-    policy = stored.for_writer(None)
-    return replace(policy, linger=max(policy.linger, VISIBILITY_SECONDS))
-
-
-async def close_writer(writer: StreamWriter) -> None:
-    """Close a writer. After an error or a timeout, abort it and leave its segment to the next owner's recovery."""
-    try:
-        with suppress(BookKeeperError, TimeoutError):
-            async with asyncio.timeout(CLOSE_SECONDS):
-                await writer.close()
-    finally:
-        await writer.abort()
 
 
 class Partition:
@@ -279,29 +261,21 @@ class Partition:
         finally:
             self.appender, self._writer_expected = None, False
             if writer is not None:
-                await close_writer(writer)
+                await writer.close()
             self._changed()
 
-    async def _open_writer(self) -> StreamWriter:
+    async def _open_writer(self) -> PartitionWriter:
         cluster = self._shared.cluster
         await cluster.confirm(self.topic, self.index)  # a deposed broker must not make the leader give up the lock
         stream = await self.log.load_stream()
-        try:
-            lock = await stream.lock(LOCK_SECONDS)
-        except NotOwnerError as error:
-            raise NotOwnerError(f"stream {stream.name} is locked by {error.owner or 'another writer'}") from None
-        try:
-            await cluster.confirm(self.topic, self.index)  # the topic may have been deleted and created again
-        except BaseException:
-            await lock.release()
-            raise
-        return await stream.open_writer(lock, writer_policy, status=PRODUCER_STATE)
+        # Confirmed again under the lock, because the topic may have been deleted and created again.
+        return await PartitionWriter.open(stream, partial(cluster.confirm, self.topic, self.index))
 
-    async def _serve(self, writer: StreamWriter) -> None:
+    async def _serve(self, writer: PartitionWriter) -> None:
         shared, runtime = self._shared, self._shared.runtime
-        recovered = await writer.core.sender.store.recovered()
+        recovered = await writer.recovered()
         await self.log.refresh(recovered)
-        now = await shared.namespace.context.ledgers.clock.bounds()
+        now = await writer.clock.bounds()
         table = await load_producers(self.log, now.latest, self._highest_forgotten_id)
         if not (recovered and writer.is_owner and self.log.ledger_segments[-1:] == recovered[-1:]):
             await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
@@ -313,30 +287,28 @@ class Partition:
         self._append_waiting(self.appender)
         self._changed()
         outdated = self._follow_policy(writer), self._until_settings_differ(self.appender)
-        await first_completed([writer.lock_requested(), writer.ownership_lost(in_doubt=True), *outdated])
+        await first_completed([*writer.reasons_to_close(), *outdated])
         if not writer.is_owner:
             self._failed_at = runtime.now()
         elif self.appender.written[0]:
             self._failed_at = -math.inf
 
-    async def _follow_policy(self, writer: StreamWriter) -> None:
+    async def _follow_policy(self, writer: PartitionWriter) -> None:
         """Keep applying the topic's segment size and age limits to the open writer as they change. Reopening the writer
         instead would need a new segment, and enough bookies for a full ensemble."""
         while True:
             self._reconfigured.clear()
             if self.topic.configs:
-                rolling = writer_policy(await self._shared.cluster.catalog.policy(self.topic, self.index))
-                writer.core.set_rolling(rolling.roll_age, rolling.roll_bytes)
+                writer.set_rolling(await self._shared.cluster.catalog.policy(self.topic, self.index))
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
         """Wait until the writer must be reopened because the stream's record format or row schema has changed. The
         settings are reloaded on demand, so that outdated settings do not cause a batch to be rejected."""
-        settings, writer = self.log.stream.settings, appender.writer
+        writer = appender.writer
         while True:
             await self._settings_wanted.wait()
-            keyed, schema = await settings.keyed(), await settings.schema()
-            if (keyed, schema) != (writer.core.keyed, writer.core.schema) or not writer.is_owner:
+            if await writer.is_outdated() or not writer.is_owner:
                 return
             self._settings_wanted.clear()
             self._settings_expiry = self._shared.runtime.now() + SETTINGS_SECONDS
@@ -491,6 +463,11 @@ class Partitions:
             await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_OPENS)
         finally:
             del self._cold_writes[topic.id]
+
+    def written(self, topic: Topic, index: int) -> tuple[int, int] | None:
+        """Return the number and size of the segment that this broker writes, or None if it has no writer."""
+        partition = self.open.get((topic.name, index))
+        return None if partition is None or partition.appender is None else partition.appender.written
 
     def cluster_changed(self) -> None:
         cluster = self._shared.cluster
