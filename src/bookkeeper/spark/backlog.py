@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
 from collections.abc import Callable, Mapping
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import listener
 
 from ..errors import BookKeeperError
+from .metrics_server import MetricsServer
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +26,7 @@ class BacklogListener(listener.StreamingQueryListener):
     ) -> None:
         self._spark, self._count = spark, count
         self._queries: dict[str, tuple[str, dict[str, int]]] = {}
-        self._server = None if address is None else _serve(address, self.metrics)
+        self._server = None if address is None else MetricsServer(*address, lambda: self.metrics().encode())
         spark.streams.addListener(self)
 
     @property
@@ -38,7 +37,7 @@ class BacklogListener(listener.StreamingQueryListener):
     @property
     def port(self) -> int | None:
         """The port of the metrics endpoint."""
-        return None if self._server is None else self._server.server_port
+        return None if self._server is None else self._server.port
 
     def metrics(self) -> str:
         """Return the backlog in Prometheus's text format."""
@@ -53,8 +52,7 @@ class BacklogListener(listener.StreamingQueryListener):
         """Remove this listener from the Spark session, and stop its metrics server."""
         self._spark.streams.removeListener(self)
         if self._server is not None:
-            self._server.shutdown()
-            self._server.server_close()
+            self._server.close()
 
     def onQueryStarted(self, event: listener.QueryStartedEvent) -> None:  # noqa: N802
         """Do nothing: a query has no backlog before its first batch."""
@@ -74,24 +72,3 @@ class BacklogListener(listener.StreamingQueryListener):
 
 def _label(value: str) -> str:
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
-
-
-def _serve(address: tuple[str, int], metrics: Callable[[], str]) -> ThreadingHTTPServer:
-    class Handler(BaseHTTPRequestHandler):
-        timeout = 10
-
-        def do_GET(self) -> None:
-            if self.path.partition("?")[0] != "/metrics":
-                self.send_error(404)
-                return
-            self.send_response(200)
-            self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-            self.end_headers()
-            self.wfile.write(metrics().encode())
-
-        def log_message(self, *_: Any) -> None:
-            """Suppress the HTTP server's log line for each metrics request."""
-
-    server = ThreadingHTTPServer(address, Handler)
-    threading.Thread(target=server.serve_forever, name="bookkeeper-backlog", daemon=True).start()
-    return server

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
-from prometheus_client import CollectorRegistry, Metric, start_http_server
+from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from ...errors import OptionError
+from ...metrics_server import MetricsServer
 from .plan import TableReport
 
 Reports = Callable[[], Mapping[str, tuple[TableReport, float]]]
@@ -54,12 +55,10 @@ def serving(address: str, reports: Reports) -> Iterator[None]:
     registry = CollectorRegistry()
     registry.register(_Collector(reports))
     try:
-        server, thread = start_http_server(int(found[2]), found[1] or "127.0.0.1", registry)
+        server = MetricsServer(
+            found[1] or "127.0.0.1", int(found[2]), lambda: generate_latest(registry), ("/metrics", "/")
+        )
     except OSError as error:
-        raise OptionError(f"cannot serve metrics at {address}: {error}; choose another address") from None
-    try:
+        raise OptionError(f"cannot serve metrics at {address}: {error.strerror}") from None
+    with closing(server):
         yield
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
