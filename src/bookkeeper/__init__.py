@@ -152,6 +152,7 @@ if TYPE_CHECKING:
     from .streams.rows.schema import StreamSchema as StreamSchema
     from .streams.topics.access_admin import AclAdmin as AclAdmin, StoredUser as StoredUser, UserAdmin as UserAdmin
     from .streams.topics.acls import InvalidAclError as InvalidAclError
+    from .streams.topics.consumer import TopicRecord as TopicRecord
     from .streams.topics.credentials import InvalidCredentialError as InvalidCredentialError
     from .streams.topics.errors import (
         GroupNotFoundError as GroupNotFoundError,
@@ -233,6 +234,7 @@ _LAZY = {
     "streams.rows.schema": "StreamSchema",
     "streams.topics.access_admin": "AclAdmin StoredUser UserAdmin",
     "streams.topics.acls": "InvalidAclError",
+    "streams.topics.consumer": "TopicRecord",
     "streams.topics.credentials": "InvalidCredentialError",
     "streams.topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "

@@ -98,7 +98,7 @@ async def test_the_console_has_topics_and_lag(behind):
         listed = await view(f"{url}api/topics?q=ORD")
         (row,) = listed["topics"]
         assert (row["name"], row["offline"], row["records"], len(listed["brokers"])) == ("orders", 0, {"value": 5}, 2)
-        group = {"name": GROUP, "members": 1, "topics": ["orders"], "lag": {"value": 3}}
+        group = {"name": GROUP, "members": 1, "topics": ["orders"], "lag": {"value": 3}, "uncommitted": 0}
         assert (await view(f"{url}api/topic?name=orders"))["groups"] == {"value": [group]}
         assert (await view(f"{url}api/groups"))["groups"] == [group]
         assert [(await fetch(f"{url}api/{kind}?name=x")).status for kind in ("topic", "group")] == [404, 404]

@@ -348,6 +348,19 @@ async def check_topic_info(sh):
     assert re.findall(r"orders/\d", await sh.example()) == ["orders/0", "orders/1"]
 
 
+async def check_topic_consume(sh):
+    await sh.run("topic create orders --partitions 2")
+    await sh.run("topic produce orders --key refund --raw < /dev/null")
+    assert "refund\t" in await sh.example()
+    assert '"key": "refund"' in await sh.example()
+
+
+async def check_topic_produce(sh):
+    await sh.run("topic create orders --partitions 2")
+    await sh.example()
+    assert "order-7\tpaid" in await sh.run("topic consume orders --keys")
+
+
 async def check_topic_subscribers(sh):
     await sh.run("topic create orders --partitions 2")
     await sh.run("stream read orders/1 --subscriber audit")

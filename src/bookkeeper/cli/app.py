@@ -58,7 +58,7 @@ SUBJECTS = {
         ),
     },
     "Kafka clients": {
-        "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
+        "topic": CommandInfo("topics", "topic_app", "Manage, read and write Kafka topics."),
         "group": CommandInfo("topics", "group_app", "List, inspect, reset and delete Kafka consumer groups."),
         "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
         "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),

@@ -8,13 +8,16 @@ from typing import Annotated
 
 import typer
 
+from .. import OptionError
 from ..console.service import ConsoleOptions, serve_console
 from ..metadata.tree import check_path
 from ..runtime import Runtime
+from ..spark.jobs.tables.display import Display
 from ..streams.names.address import parse_namespace
 from . import output
 from .logs import log_ignored_security, log_warnings
 from .options import duration_option
+from .registry import RegistryOptions
 from .session import check_address, stoppable
 from .settings import ClusterOptions
 
@@ -23,6 +26,7 @@ DEFAULTS = ConsoleOptions()
 
 def console(
     cluster: ClusterOptions,
+    schemas: RegistryOptions,
     host: Annotated[str, typer.Option(help="Listen address; 0.0.0.0 is all interfaces.")] = DEFAULTS.host,
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port; 0 picks a free one.")] = DEFAULTS.port,
     namespace: Annotated[
@@ -38,8 +42,8 @@ def console(
 ) -> None:
     """Serve a read-only web console for a cluster.
 
-    Shows findings, repair progress, traffic, bookies, ledgers and streams. Tokens and TLS come from the httpServer*
-    settings, as for the HTTP API. Ctrl-C or SIGTERM stops it.
+    Shows findings, repair progress, traffic, bookies, ledgers, streams and topics. Tokens and TLS come from the
+    httpServer* settings, as for the HTTP API. Ctrl-C or SIGTERM stops it.
     """
     log_warnings()
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
@@ -49,7 +53,9 @@ def console(
     cluster.client_settings()
     config = cluster.settings()
     log_ignored_security(cluster.sources.ignored_security())
-    options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval)
+    options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval, schemas.settings())
+    with output.failing_on(OptionError):
+        Display(options.registry, decode=False).close()
 
     async def main(runtime: Runtime) -> None:
         check_address(uri, runtime, config.client_settings())  # a bad address or a missing extra must not be retried

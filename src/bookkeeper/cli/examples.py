@@ -103,6 +103,11 @@ EXAMPLES: dict[str, dict[str, str]] = {
     },
     "topic list": {"List the topics with their partition counts": "bookkeeper topic list"},
     "topic info": {"Show the partitions of orders": "bookkeeper topic info orders"},
+    "topic consume": {
+        "Print all records with their keys": "bookkeeper topic consume orders --keys",
+        "Search the last hour": "bookkeeper topic consume orders --from '1h ago' --search refund --json",
+    },
+    "topic produce": {"Write a record with a key": "echo paid | bookkeeper topic produce orders --key order-7"},
     "topic subscribers": {
         "List the subscribers of all partitions": "bookkeeper topic subscribers orders",
         "Stop keeping records for a retired job": "bookkeeper topic subscribers orders --delete audit",

@@ -15,6 +15,7 @@ from ..errors import IncorrectParameterError, LockError, NotOwnerError
 from ..runtime import Runtime
 from ..streams.tools.management import topic_subscribers
 from ..streams.tools.start_text import parse_reset_target
+from ..streams.tools.topic_details import ACL_COLUMNS, Setting, main_settings, topic_acls
 from ..streams.topics.catalog import MAX_REPLICAS
 from ..streams.topics.configs import checked_configs, config_warnings
 from ..streams.topics.guards import warn_of_groups
@@ -39,11 +40,11 @@ from .output import (
 )
 from .stream.common import NamespaceOptions, print_rows
 from .stream.space import MEASURE_SECONDS, explain_space, reasons_text, size_text, space_text
+from .topic_records import TopicName, consume, produce
 
-topic_app = Commands("Create, list, inspect, alter and delete Kafka topics.")
+topic_app = Commands("Manage, read and write Kafka topics.")
 group_app = Commands("List, inspect, reset and delete Kafka consumer groups.")
 
-TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The consumers' group.id.")]
 FactorOption = Annotated[
     int | None,
@@ -150,18 +151,36 @@ def _describe(topic: Topic, offline: Sequence[int], usage: Usage) -> dict[str, A
 
 @topic_app.command("info")
 def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """Show a topic's configurations and bytes, and each partition's stream, leader and offsets."""
+    """Show a topic's bytes, partitions, effective configurations, subscribers and ACLs."""
     info = at.run(lambda namespace, _: namespace.topics.info(name))
     topic, rows = info.topic, [asdict(each) for each in info.partitions]
-    usage = at.run(lambda namespace, _: _usage(namespace, topic))
+
+    async def details(namespace: Namespace, _: Runtime) -> tuple[Usage, list[Setting], dict[str, Any]]:
+        more = {
+            "effective_configs": await namespace.topics.configs(name),
+            "subscribers": list(await topic_subscribers(namespace, name)),
+            "acls": [dict(zip(ACL_COLUMNS, each, strict=True)) for each in await topic_acls(namespace, name)],
+        }
+        return await _usage(namespace, topic), await main_settings(namespace, topic), more
+
+    usage, settings, more = at.run(details)
     if as_json:
-        print_json(_describe(topic, info.offline, usage) | {"records": info.records, "offsets": rows})
+        print_json(_describe(topic, info.offline, usage) | {"records": info.records, "offsets": rows} | more)
         return
     bound = "at most " if topic.compaction_enabled else ""
     title = f"{name} has {bound}{counted(info.records, 'record')} in {counted(topic.partitions, 'partition')}"
     print_line("; ".join(filter(None, [title, _configs_text(topic), space_text(usage)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
+    print_table("Configurations", Setting._fields, settings)
+    if more["acls"]:
+        print_table("ACLs", ACL_COLUMNS, [list(each.values()) for each in more["acls"]])
+    if more["subscribers"]:
+        print_line(f"Subscribers: {one_line(', '.join(more['subscribers']))}")
     _report_compaction(topic, at)
+
+
+topic_app.command()(consume)
+topic_app.command()(produce)
 
 
 def _or_dash(value: object) -> object:
@@ -261,13 +280,18 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
 
 @group_app.command("list")
 def list_groups(at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """List the consumer groups with their topics and total lag."""
+    """List the consumer groups with their lag, and the records in partitions that they have not committed to."""
     groups = at.run(lambda namespace, _: namespace.groups.list())
     if as_json:
-        print_json([{"group": e.name, "members": e.members, "topics": e.topics, "lag": e.lag} for e in groups])
+        print_json(
+            [
+                {"group": e.name, "members": e.members, "topics": e.topics, "lag": e.lag, "uncommitted": e.uncommitted}
+                for e in groups
+            ]
+        )
     else:
-        cells = [(each.name, each.members, each.lag, ",".join(each.topics)) for each in groups]
-        print_table(None, ("group", "members", "lag", "topics"), cells)
+        cells = [(each.name, each.members, each.lag, ",".join(each.topics), each.uncommitted) for each in groups]
+        print_table(None, ("group", "members", "lag", "topics", "uncommitted"), cells)
 
 
 @group_app.command("info")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -52,6 +52,8 @@ class ConsoleOptions:
     port: int = 8090
     namespaces: Sequence[str] = ("/streams",)
     interval: float = 5.0
+    registry: Mapping[str, str] | None = None
+    """The settings of a schema registry's client."""
 
 
 @asynccontextmanager
@@ -63,7 +65,7 @@ async def serve_console(runtime: Runtime, config: ServerConfiguration, options: 
     for path, (name, kind) in STATIC.items():
         content = (files(__package__) / "static" / name).read_bytes()
         public[path] = _constant(Reply(200, content, f"{kind}; charset=utf-8", headers=HEADERS))
-    api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in _views(monitor, streams).items()}
+    api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in _views(monitor, streams, options).items()}
     server = secured_server(runtime, config, options.host, {**public, **api}, public)
     async with AsyncExitStack() as held:
         for part in (monitor, streams, server):
@@ -75,14 +77,14 @@ async def serve_console(runtime: Runtime, config: ServerConfiguration, options: 
         yield f"{scheme}://{f'[{host}]' if ':' in host else host}:{server.port}/"
 
 
-def _views(monitor: Monitor, streams: Streams) -> dict[str, View]:
+def _views(monitor: Monitor, streams: Streams, options: ConsoleOptions) -> dict[str, View]:
     async def overview(_request: Request) -> dict[str, Any]:
         return cluster.overview(monitor)
 
     async def bookies(_request: Request) -> dict[str, Any]:
         return cluster.bookies(monitor)
 
-    topics = TopicViews(monitor, streams)
+    topics = TopicViews(monitor, streams, options.registry)
     return {
         "cluster": overview,
         "bookies": bookies,

@@ -5,7 +5,6 @@ Offsets, groups and lag need bookies. They fail separately, so that topics are s
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Container, Mapping
 from typing import Any
@@ -13,24 +12,32 @@ from typing import Any
 from .. import Namespace
 from ..errors import NamespaceNotBoundError
 from ..metadata.walking import concurrently
+from ..streams.tools.management import topic_subscribers
+from ..streams.tools.topic_details import main_settings, topic_acls
 from ..streams.topics.catalog import Topics
 from ..streams.topics.errors import GroupNotFoundError, TopicNotFoundError
+from ..streams.topics.group_admin import summarize_groups
 from ..streams.topics.groups import StoredGroup, read_groups
 from ..streams.topics.members import read_brokers
-from ..streams.topics.offsets import Progress, group_progress, groups_lag, partition_offsets, stream_offsets
+from ..streams.topics.offsets import Progress, group_progress, partition_offsets, stream_offsets
 from ..streams.topics.topic import OFFSETS_TOPIC, Topic
+from ..streams.topics.usage import topic_usage
 from ..web.messages import Request
+from . import topic_records
 from .monitor import Monitor
 from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, page_of, part
 
 PARTITIONS_PER_PAGE = 100
+RECORDS_SECONDS = 20.0
+MEASURE_SECONDS = 3.0
 MAX_GROUPS_AGE_SECONDS = 30.0
 
 
 class TopicViews:
     """Serves the Topics and Groups views for the configured namespaces."""
 
-    def __init__(self, monitor: Monitor, streams: Streams) -> None:
+    def __init__(self, monitor: Monitor, streams: Streams, registry: Mapping[str, str] | None = None) -> None:
+        self._registry = registry
         self._now = monitor.runtime.now
         self._streams = streams
         self._groups: dict[Namespace, tuple[float, dict[str, StoredGroup]]] = {}
@@ -79,12 +86,20 @@ class TopicViews:
             reading = [(group_id, group) for group_id, group in groups if name in group.topics]
             return await _group_rows(namespace, dict(reading[:PAGE_SIZE]), name)
 
-        groups, *rows = await asyncio.gather(part(consumers()), *map(row, range(start, stop)))
+        parts = {
+            "groups": part(consumers()),
+            "page": part(topic_records.page(namespace, topic, request, self._registry), RECORDS_SECONDS),
+            "bytes": part(_bytes(namespace, topic)),
+            "settings": part(main_settings(namespace, topic)),
+            "subscribers": part(_subscribers(namespace, name)),
+            "acls": part(topic_acls(namespace, name)),
+        }
+        results = await concurrently([*parts.values(), *map(row, range(start, stop))])
         return {
             **_summary(topic, brokers),
             "configs": sorted((key, value) for key, value in topic.configs.items() if value is not None),
-            "rows": rows,
-            "groups": groups,
+            "rows": results[len(parts) :],
+            **dict(zip(parts, results, strict=False)),
             "next": str(stop) if stop < topic.partitions else None,
         }
 
@@ -116,6 +131,7 @@ class TopicViews:
             "generation": group.generation,
             "rebalanced_ms": group.time_ms or None,
             "lag": result if "error" in result else {"value": sum(row.lag or 0 for row in rows)},
+            "uncommitted": sum(row.end - row.start for row in rows if row.committed is None),
             "rows": result if "error" in result else {"value": shown},
             "next": str(start + PARTITIONS_PER_PAGE) if len(rows) > start + PARTITIONS_PER_PAGE else None,
         }
@@ -127,6 +143,14 @@ class TopicViews:
             age = min(MAX_GROUPS_AGE_SECONDS, LISTING_PAUSE_FACTOR * (self._now() - started))
             self._groups[namespace] = self._now() + age, groups
         return self._groups[namespace][1]
+
+
+async def _bytes(namespace: Namespace, topic: Topic) -> dict[str, Any]:
+    return (await topic_usage(namespace, [topic], MEASURE_SECONDS))[0].as_json()
+
+
+async def _subscribers(namespace: Namespace, name: str) -> list[tuple[str, int]]:
+    return [(who, len(partitions)) for who, partitions in (await topic_subscribers(namespace, name)).items()]
 
 
 def _summary(topic: Topic, brokers: Container[int]) -> dict[str, Any]:
@@ -144,14 +168,9 @@ def _summary(topic: Topic, brokers: Container[int]) -> dict[str, Any]:
 async def _group_rows(
     namespace: Namespace, groups: Mapping[str, StoredGroup], topic: str | None = None
 ) -> list[dict[str, Any]]:
-    result = await part(groups_lag(namespace, groups))
-
-    def lag(name: str) -> dict[str, Any]:
-        if "error" in result:
-            return result
-        return {"value": sum(each.lag for key, each in result["value"][name].items() if topic in (None, key[0]))}
-
+    result = await part(summarize_groups(namespace, groups, topic))
+    known = {e.name: {"lag": {"value": e.lag}, "uncommitted": e.uncommitted} for e in result.get("value", ())}
     return [
-        {"name": name, "members": len(group.members), "topics": group.topics, "lag": lag(name)}
+        {"name": name, "members": len(group.members), "topics": group.topics, **known.get(name, {"lag": result})}
         for name, group in groups.items()
     ]

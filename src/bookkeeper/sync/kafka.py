@@ -4,7 +4,7 @@ from .. import AclAdmin as AsyncAclAdmin
 from .. import GroupAdmin as AsyncGroupAdmin
 from .. import TopicAdmin as AsyncTopicAdmin
 from .. import UserAdmin as AsyncUserAdmin
-from .operations import Operations, blocking
+from .operations import Operations, blocking, iterating
 
 
 class TopicAdmin(Operations):
@@ -13,6 +13,8 @@ class TopicAdmin(Operations):
     list = blocking(AsyncTopicAdmin.list)
     get = blocking(AsyncTopicAdmin.get)
     info = blocking(AsyncTopicAdmin.info)
+    configs = blocking(AsyncTopicAdmin.configs)
+    read = iterating(AsyncTopicAdmin.read)
     brokers = blocking(AsyncTopicAdmin.brokers)
     create = blocking(AsyncTopicAdmin.create)
     alter = blocking(AsyncTopicAdmin.alter)

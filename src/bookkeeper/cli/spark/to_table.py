@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ...spark.launch import require_packages
-from ..options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, pairs
-from ..output import EXIT_USAGE, cli_errors, counted, fail, print_json, print_notice
+from ..options import DEFAULT_NAMESPACE, NamespaceOption, duration_option
+from ..output import cli_errors, counted, print_json, print_notice
+from ..registry import RegistryOptions
 from ..settings import SparkClusterOptions
 from .common import OptionOption, SparkOptions, namespace_uri, until_signal, with_settings
 
@@ -82,39 +83,6 @@ class TableOptions:
         units = dict(each.rpartition("=")[::2] for each in self.epoch_units or ())
         partitions = ",".join(self.partition_by) if self.partition_by else None
         return asdict(self) | {"epoch_units": units, "partition_by": partitions}
-
-
-@dataclass(frozen=True)
-class RegistryOptions:
-    """The options that connect to a schema registry."""
-
-    registry: Annotated[str | None, typer.Option("--registry", metavar="URL", help="A schema registry.")] = None
-    registry_login: Annotated[
-        str | None,
-        typer.Option(
-            "--registry-login",
-            metavar="USER:PASSWORD",
-            envvar="SCHEMA_REGISTRY_LOGIN",
-            help="The registry's login. Prefer the variable, which other users cannot see.",
-        ),
-    ] = None
-    registry_option: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--registry-option",
-            metavar="KEY=VALUE",
-            help="A setting of Confluent's client, such as ssl.ca.location=ca.pem. Repeatable.",
-        ),
-    ] = None
-
-    def settings(self) -> dict[str, str] | None:
-        """Return the settings of the registry's client, or None without a registry."""
-        if self.registry is None:
-            if self.registry_option:
-                fail("--registry-option needs --registry", EXIT_USAGE)
-            return None
-        login = {"basic.auth.user.info": self.registry_login} if self.registry_login else {}
-        return {"url": self.registry, **login, **dict(pairs("--registry-option", self.registry_option))}
 
 
 def to_table(

@@ -95,7 +95,7 @@ def append(
     segment that it left open.
     """
     sources = line_sources(files)
-    inputs = [_input(source, raw, text, encoding) for source in sources]
+    inputs = [open_input(source, raw, text, encoding) for source in sources]
     done, encode = _Appended(), keying.encoder(raw)
 
     async def work(namespace: Namespace, runtime: Runtime) -> int:
@@ -115,7 +115,7 @@ def append(
     raise typer.Exit(at.run(work, create=create))
 
 
-def _input(source: LineSource, raw: bool, text: bool, encoding: str | None) -> Input | TextInput:
+def open_input(source: LineSource, raw: bool, text: bool, encoding: str | None) -> Input | TextInput:
     if not text and encoding is None:
         return Input(source, raw=raw, limit=LARGEST_PAYLOAD + 1, hint="use --text to decode it, or --raw")
     if raw:
@@ -139,7 +139,7 @@ async def _append_all(
     with nullcontext(lambda _: None) if typed_in else activity("appending") as show:
         for source, lines in inputs:
             before = done.records
-            while records := await _read(worker, lines, stop):
+            while records := await read_lines(worker, lines, stop):
                 records, error = (records, None) if encode is None else _encoded(records, encode)
                 if records:
                     done.last = (await writer.append_batch(records)).last
@@ -163,7 +163,7 @@ def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], InputErr
     return records, None
 
 
-async def _read(worker: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
+async def read_lines(worker: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
     """Read the next input lines on a worker thread. Return [] at the end of the input or on a stop signal."""
     reading = await stop.race(worker.submit(lines.read))
     return [] if reading.cancelled() else reading.result()

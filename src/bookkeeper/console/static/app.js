@@ -80,9 +80,10 @@ function show(view, data, parameters) {
   if (data.error) return showFailure(`Error: ${data.error}`);
   const age = status.age == null ? "" : ` The states of bookies and ledgers are ${duration(status.age)} old.`;
   showBanner(status.store_error && `Cannot read the metadata store: ${status.store_error}.${age}`);
-  const selecting = renderedAt && !getSelection().isCollapsed && $("view").contains(getSelection().anchorNode);
-  fill($("pause"), paused || selecting ? "Resume" : "Pause");
-  if (selecting) return; // the user is copying text
+  const copying = !getSelection().isCollapsed && $("view").contains(getSelection().anchorNode);
+  const inUse = renderedAt && (copying || $("view").querySelector("details[open]"));
+  fill($("pause"), paused || inUse ? "Resume" : "Pause");
+  if (inUse) return;
   if (!renderedAt) fill($("controls"), view.controls?.(data, parameters));
   replaceView(view.render(data, parameters));
   renderedAt = Date.now();
@@ -140,6 +141,7 @@ $("pause").onclick = () => {
   fill($("pause"), paused ? "Resume" : "Pause");
   if (!paused) {
     getSelection().removeAllRanges();
+    for (const record of document.querySelectorAll("details")) record.open = false;
     refresh();
   }
 };

@@ -6,7 +6,7 @@ import {
   NONE, address, attributes, badge, bytes, card, compact, counted, date, duration, empty, h, latency, link, meter,
   muted, number, payload, table, tile,
 } from "./dom.js";
-import { record, recordSearch, records } from "./records.js";
+import { record, recordSearch, records, topicRecords, topicSearch } from "./records.js";
 
 const PROBLEMS = ["unreadable", "unrecoverable", "last-copy", "under-replicated", "corrupt-metadata"];
 const STATES = ["down", "unresponsive", "disk hangs", "read-only", "writable"];
@@ -295,10 +295,19 @@ const groupTable = (rows, parameters, ifEmpty) => table(rows, [
   ["Members", (g) => number(g.members), "number"],
   ["Topics", (g) => g.topics.join(", "), "payload"],
   ["Lag", (g) => part(g.lag, number), "number"],
+  ["In uncommitted partitions", (g) => number(g.uncommitted), "number"],
 ], ifEmpty);
 
+const columns = (...titles) => titles.map((title, index) => [title, (row) => row[index]]);
+const storedBytes = (size) => [
+  `${bytes(size.total)}${size.exact ? "" : "+"} before replication`,
+  ...["truncated", "replaced", "held"].filter((reason) => size[reason]).map((reason) => `${bytes(size[reason])} ${reason}`),
+].join(", ");
+const heldBytes = (size, name) => bytes(Object.hasOwn(size.held_by, name) ? size.held_by[name] : 0);
+
 const topic = (data, parameters) => [
-  h("div.row", h("h1", data.name), topicState(data)),
+  h("div.row", topicState(data), muted(part(data.bytes, storedBytes))),
+  topicRecords(data.page, parameters),
   h("div.split",
     card(counted(data.partitions, "partition"), "", table(data.rows, [
       ["Partition", (p) => p.partition],
@@ -307,13 +316,16 @@ const topic = (data, parameters) => [
       ["Start", (p) => part(p.offsets, ([start]) => number(start)), "number"],
       ["End", (p) => part(p.offsets, ([, end]) => number(end)), "number"],
     ])),
-    h("div.stack.top",
-      card("Consumer groups", "Lag in this topic", part(data.groups, (rows) => groupTable(rows, parameters))),
-      card("Configurations", "", table(data.configs, [
-        ["Name", ([name]) => name, "payload"],
-        ["Value", ([, value]) => value, "payload"],
-      ], "The defaults apply.")))),
+    card("Configurations", "In effect", part(data.settings, (rows) => table(rows, columns("Name", "Value", "Source"))))),
   pager("topic", parameters, data.next),
+  h("div.split",
+    card("Consumer groups", "Lag in this topic", part(data.groups, (rows) => groupTable(rows, parameters))),
+    card("Subscribers", "Retention keeps their unread records", part(data.subscribers, (rows) => table(rows, [
+      ["Name", ([name]) => name, "payload"],
+      ["Partitions", ([, count]) => number(count), "number"],
+      ["Holds", ([name]) => part(data.bytes, (size) => heldBytes(size, name)), "number"],
+    ])))),
+  card("ACLs", "", part(data.acls, (rows) => table(rows, columns("Principal", "Permission", "Operation", "Host", "Pattern")))),
 ];
 
 const groups = (data, parameters) => [
@@ -325,6 +337,7 @@ const group = (data, parameters) => [
   h("div.row", h("h1", data.name), badge(data.members ? "ok" : "empty", data.members ? "active" : "no members")),
   h("div.tiles",
     tile("Lag", part(data.lag, number), "records after the committed offsets"),
+    data.uncommitted > 0 && tile("Not in the lag", number(data.uncommitted), "records in partitions without a commit"),
     tile("Members", number(data.members), data.protocol),
     tile("Generation", number(data.generation), date(data.rebalanced_ms))),
   card("Partitions", "", part(data.rows, (rows) => table(rows, [
@@ -361,7 +374,7 @@ export const VIEWS = {
   stream: { tab: "streams", render: stream },
   records: { tab: "streams", render: records, controls: recordSearch, fixed: ({ from, q }) => Boolean(from || q) },
   topics: { tab: "topics", render: topics, controls: nameSearch("topics", "topic") },
-  topic: { tab: "topics", render: topic },
+  topic: { tab: "topics", render: topic, controls: topicSearch, fixed: ({ from, q }) => Boolean(from || q) },
   groups: { tab: "groups", render: groups, controls: nameSearch("groups", "group") },
   group: { tab: "groups", render: group },
   space: { tab: "space", render: space, controls: nameSearch("space", "topic") },

@@ -13,6 +13,7 @@ from ..formats.keyed import Headers, encode_keyed
 from ..formats.text import InputError
 from ..reading.records import DecodedRecord, Record
 from ..rows.values import to_json
+from ..topics.consumer import TopicRecord
 
 
 def value_line(record: Record) -> bytes:
@@ -53,6 +54,14 @@ def json_line(record: Record) -> bytes:
         row["headers"] = [{"name": name} | _field("value", value) for name, value in record.headers]
         row["timestamp"] = record.timestamp
     return json.dumps(row, ensure_ascii=False).encode() + b"\n"
+
+
+def topic_json_line(record: TopicRecord) -> bytes:
+    """Like `json_line`, for a record of a topic."""
+    row = {"partition": record.partition, "offset": record.offset, "timestamp": record.timestamp}
+    headers = [{"name": name} | _field("value", value) for name, value in record.headers]
+    fields = row | _field("key", record.key) | _field("value", record.value) | {"headers": headers}
+    return json.dumps(fields, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
 
 def _field(name: str, data: bytes | None) -> dict[str, object]:

@@ -17,8 +17,13 @@ from ..reading.queries import sequence_id_before
 from ..reading.records import Record
 from ..reading.starts import EARLIEST, LATEST, SequenceId, StartAt, TxId
 from ..stream import Stream
+from ..topics.consumer import TopicStart
 
 FORMS = "earliest, latest, last:N, an age such as '1h ago', time:ISO-TIME, sequence:N, txid:N or SEGMENT/ENTRY/SLOT"
+TOPIC_FORMS = (
+    "earliest, latest, last:N of each partition, an age such as '1h ago', time:ISO-TIME, an offset, or "
+    "PARTITION=OFFSET,..."
+)
 
 _NUMBERED = re.compile(r"(last|sequence|txid)[: ]([0-9]{1,19})")
 _AGE = re.compile(r"(.+)[ _-]ago")
@@ -65,6 +70,18 @@ def parse_reset_target(text: str, now_ms: int) -> Literal["earliest", "latest"] 
     raise IncorrectParameterError(
         f"cannot reset to {text!r}: expected earliest, latest, an offset, an age such as '1h ago' or time:ISO-TIME"
     )
+
+
+def parse_topic_start(text: str, now_ms: int) -> TopicStart:
+    """Parse where a read of a topic starts. Raises `IncorrectParameterError`."""
+    if match := re.fullmatch("last:([0-9]{1,19})", text):
+        return -int(match[1]) or "latest"
+    if re.fullmatch("([0-9]{1,9}=[0-9]{1,19}(,|$))+", text):
+        return {int(index): int(offset) for index, offset in re.findall("([0-9]+)=([0-9]+)", text)}
+    try:
+        return parse_reset_target(text, now_ms)
+    except IncorrectParameterError:
+        raise IncorrectParameterError(f"cannot start at {text[:200]!r}: expected {TOPIC_FORMS}") from None
 
 
 async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> StartAt:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -18,10 +18,9 @@ from typing import Literal
 from ...errors import IncorrectParameterError, NotOwnerError, UnsafeOperationError
 from ...metadata.walking import gather_bounded
 from ..operations import Streams
-from ..reading.seek import find_offset_at_time
 from ..stream import Stream
-from ..writing.arguments import epoch_ms
 from .catalog import CONCURRENT_STREAMS, LOCK_SECONDS, Topics
+from .consumer import checked_partitions, offsets_from
 from .errors import GroupNotFoundError
 from .groups import (
     Change,
@@ -36,7 +35,14 @@ from .groups import (
     removal_change,
     replay,
 )
-from .offsets import VISIBLE_AFTER_SECONDS, Progress, end_offset, epoch_of, group_progress, groups_lag, start_offset
+from .offsets import (
+    VISIBLE_AFTER_SECONDS,
+    Progress,
+    epoch_of,
+    group_progress,
+    groups_lag,
+    uncommitted_offsets,
+)
 from .topic import OFFSETS_TOPIC, Topic
 from .topic_admin import topic_not_found
 
@@ -53,6 +59,8 @@ class GroupSummary:
     """The existing topics that it has committed to, and those assigned to its members."""
     lag: int
     """The unconsumed records in the partitions that it has committed to."""
+    uncommitted: int = 0
+    """The records in the other partitions of its topics. `auto.offset.reset` decides whether it reads them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +76,24 @@ class GroupInfo:
     """The unconsumed records in the partitions that it has committed to."""
 
 
+async def summarize_groups(
+    namespace: Streams, groups: Mapping[str, StoredGroup], topic: str | None = None
+) -> list[GroupSummary]:
+    """Return the lag of each group, in one topic or in all."""
+    lags = await groups_lag(namespace, groups)
+    others = await uncommitted_offsets(namespace, groups, lags)
+    return [
+        GroupSummary(
+            name,
+            len(group.members),
+            sorted({key[0] for key in (*lags[name], *group.owners)}),
+            sum(each.lag for key, each in lags[name].items() if topic in (None, key[0])),
+            sum(end - start for key, (start, end) in others[name].items() if topic in (None, key[0])),
+        )
+        for name, group in groups.items()
+    ]
+
+
 class GroupAdmin:
     """The Kafka consumer groups of a namespace. No call needs a running broker."""
 
@@ -77,12 +103,7 @@ class GroupAdmin:
 
     async def list(self) -> builtins.list[GroupSummary]:
         """Return all groups by name."""
-        groups = await read_groups(self._namespace)
-        summaries = []
-        for name, lags in (await groups_lag(self._namespace, groups)).items():
-            topics = sorted({topic for topic, _ in (*lags, *groups[name].owners)})
-            summaries.append(GroupSummary(name, len(groups[name].members), topics, sum(e.lag for e in lags.values())))
-        return summaries
+        return await summarize_groups(self._namespace, await read_groups(self._namespace))
 
     async def info(self, name: str) -> GroupInfo:
         """Return a group's committed offset, lag and member for each partition. Raises `GroupNotFoundError`."""
@@ -147,24 +168,15 @@ class GroupAdmin:
         await self._catalog.adopt([name])
         if (topic := await self._catalog.get(name)) is None:
             raise topic_not_found(self._namespace, name)
-        wanted = range(topic.partitions) if indexes is None else sorted(set(indexes))
-        if not wanted or not all(type(index) is int and 0 <= index < topic.partitions for index in wanted):
-            raise IncorrectParameterError(f"topic {name} has the partitions 0 to {topic.partitions - 1}, not {wanted}")
-        return [(topic, index) for index in wanted]
+        return [(topic, index) for index in checked_partitions(topic, indexes)]
 
     async def _offset(self, to: ResetTarget, partition: tuple[Topic, int]) -> int:
         topic, index = partition
-        history = (await Stream.load(self._namespace.context, topic.stream(index))).history
-        segments = await history.with_sequence_ids(await history.ends())
-        start, end = await start_offset(history, segments), await end_offset(history, segments)
-        if isinstance(to, datetime):
-            found = await find_offset_at_time(history, segments, epoch_ms(to))
-            return end if found is None else found[0]
-        if isinstance(to, str):
-            return start if to == "earliest" else end
-        if not start <= to <= end:
+        stream = await Stream.load(self._namespace.context, topic.stream(index))
+        start, end = await offsets_from(stream, "earliest" if isinstance(to, int) else to)
+        if isinstance(to, int) and not start <= to <= end:
             raise IncorrectParameterError(f"offset {to} is not in {topic.name}/{index}: choose from {start} to {end}")
-        return to
+        return to if isinstance(to, int) else start
 
     async def _read_stopped(self, name: str) -> StoredGroup:
         """Read a group and check that it has no members, without disturbing its coordinator."""

@@ -163,17 +163,29 @@ class Progress(NamedTuple):
 async def group_progress(namespace: Streams, group: StoredGroup) -> list[Progress]:
     """Return a consumer group's committed offset, lag and assigned member per partition. Covers its assigned partitions
     and every topic in which it has committed an offset. Raises the same errors as `stream_offsets`."""
-    lags, owners, topics = await group_lag(namespace, group), group.owners, await Topics(namespace).stored()
+    lags, owners = await group_lag(namespace, group), group.owners
+    others = (await uncommitted_offsets(namespace, {"": group}, {"": lags}))[""]
     rows = [Progress(*key, lag.committed, lag.start, lag.end, lag.lag, owners.get(key)) for key, lag in lags.items()]
+    rows += [Progress(*key, None, start, end, None, owners.get(key)) for key, (start, end) in others.items()]
+    return sorted(rows, key=lambda row: row[:2])
 
-    async def uncommitted(key: TopicPartition) -> None:
+
+async def uncommitted_offsets(
+    namespace: Streams, groups: Mapping[str, StoredGroup], lags: Mapping[str, Mapping[TopicPartition, Lag]]
+) -> dict[str, dict[TopicPartition, Offsets]]:
+    """Return the partitions that each group's lag omits: those without a commit that are assigned to a member or belong
+    to a topic with commits. Each partition is read once."""
+    topics = await Topics(namespace).stored()
+    wanted, found = {}, {}
+    for group_id, group in groups.items():
+        names = topics.keys() & {name for name, _ in lags[group_id]}
+        siblings = {(name, index) for name in names for index in range(topics[name].partitions)}
+        wanted[group_id] = sorted((group.owners.keys() | siblings) - lags[group_id].keys())
+
+    async def read(key: TopicPartition) -> None:
         if (topic := topics.get(key[0])) and 0 <= key[1] < topic.partitions:
             with suppress(StreamNotFoundError):
-                start, end = await stream_offsets(namespace, topic.stream(key[1]))
-                rows.append(Progress(*key, None, start, end, None, owners.get(key)))
+                found[key] = await stream_offsets(namespace, topic.stream(key[1]))
 
-    siblings = {
-        (name, index) for name in topics.keys() & {name for name, _ in lags} for index in range(topics[name].partitions)
-    }
-    await gather_bounded(uncommitted, sorted((owners.keys() | siblings) - lags.keys()), CONCURRENT_STREAMS)
-    return sorted(rows, key=lambda row: row[:2])
+    await gather_bounded(read, sorted({key for keys in wanted.values() for key in keys}), CONCURRENT_STREAMS)
+    return {group_id: {key: found[key] for key in keys if key in found} for group_id, keys in wanted.items()}

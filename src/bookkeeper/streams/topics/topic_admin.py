@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import Container, Sequence
+from collections.abc import AsyncGenerator, Container, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 
 from ...errors import UnsafeOperationError
 from ..operations import Streams
 from .catalog import Topics
-from .configs import checked_configs
+from .configs import checked_configs, default_configs
+from .consumer import TopicConsumer, TopicRecord, TopicStart
 from .errors import TopicExistsError, TopicNotFoundError
 from .groups import read_groups
 from .members import Node, read_brokers
@@ -72,6 +74,32 @@ class TopicAdmin:
             for index, offsets in enumerate(await partition_offsets(self._namespace, topic))
         ]
         return TopicInfo(topic, partitions, offline_partitions(topic, brokers))
+
+    async def configs(self, name: str) -> dict[str, str]:
+        """Return all configurations in effect, as brokers report them. Raises `TopicNotFoundError`."""
+        topic = await self._existing(name)
+        own = {key: value for key, value in topic.configs.items() if value is not None}
+        return dict(sorted((default_configs(await self._catalog.policy(topic, 0)) | own).items()))
+
+    async def read(
+        self, name: str, start: TopicStart = "earliest", *, partitions: Sequence[int] | None = None, tail: bool = False
+    ) -> AsyncGenerator[TopicRecord, None]:
+        """Yield a topic's records, merged by time. Each partition keeps its order. No offset is committed.
+
+        - `start`: `"earliest"`, `"latest"`, a datetime, an offset, or -N for the last N records of each partition. To
+          resume, pass `{partition: next offset}`; the partitions that it omits are read from their beginning.
+        - `partitions`: read only these.
+        - `tail`: after the existing records, yield new ones as they arrive, also those of new partitions.
+
+        Raises `TopicNotFoundError`; `IncorrectParameterError` for a partition or offset that does not exist;
+        `TruncatedError` if records are deleted before they are read; and the other errors of a stream reader.
+        """
+        consumer = TopicConsumer(self._namespace, await self._existing(name), partitions, recovers=True)
+        await consumer.seek(start)
+        async with aclosing(consumer.batches(tail=tail)) as batches:
+            async for batch in batches:
+                for record in batch:
+                    yield record
 
     async def brokers(self) -> dict[int, Node]:
         """Return the running brokers by node id, oldest first."""
