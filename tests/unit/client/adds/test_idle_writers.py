@@ -258,6 +258,7 @@ async def test_a_writer_that_was_closed_while_it_rested_says_so() -> None:
 async def test_dropped_idle_writer_warns() -> None:
     async with World(3, **SETTINGS) as world:
         writer = await resting(world)
+        gc.collect()  # what earlier tests dropped would warn too
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             del writer

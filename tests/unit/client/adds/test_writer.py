@@ -304,6 +304,7 @@ async def test_a_writer_dropped_without_close_warns_and_leaves_the_ledger_open()
         writer = await world.writer()
         await writer.append(b"x")
         await settle()
+        gc.collect()  # what earlier tests dropped would warn too
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             del writer

@@ -89,6 +89,7 @@ async def test_readers_dropped_without_close_go_and_warn(cluster: FakeCluster) -
     ledger = await make_ledger(cluster, 3, closed=False)
     client = await cluster.connect()
     before = len(client.context.tasks._tasks)
+    gc.collect()  # what earlier tests dropped would warn too
     with warnings.catch_warnings(record=True) as heard:
         warnings.simplefilter("always")
         readers = [await ledger.open(client) for _ in range(10)]
