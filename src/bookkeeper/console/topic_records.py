@@ -75,7 +75,8 @@ async def _decoded(
     runtime: Runtime, batches: Batches, registry: Mapping[str, str] | None
 ) -> AsyncGenerator[Shown, None]:
     """Decode on a worker thread, because loading the decoders and asking the registry block."""
-    worker, display = runtime.workers("decoding"), None
+    worker = runtime.workers("decoding")
+    display: Display | None = None
     connect = partial(Display, registry and {**REGISTRY_DEFAULTS, **registry}, decode=can_decode())
     try:
         async with aclosing(batches):

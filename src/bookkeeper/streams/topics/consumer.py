@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from datetime import datetime
 from typing import Literal, NamedTuple
@@ -65,7 +65,7 @@ def _converted(index: int, record: Record) -> TopicRecord:
     return TopicRecord(index, record.sequence_id, shown_time(record), *fields)
 
 
-def checked_partitions(topic: Topic, indexes: Sequence[int] | None) -> Sequence[int]:
+def checked_partitions(topic: Topic, indexes: Iterable[int] | None) -> Sequence[int]:
     """Return the given partitions in order, or all. Raises `IncorrectParameterError`."""
     wanted = range(topic.partitions) if indexes is None else sorted(set(indexes))
     if not wanted or not all(type(index) is int and 0 <= index < topic.partitions for index in wanted):

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
 from ...errors import BookKeeperError, NotOwnerError
 from ..dlsn import DLSN
@@ -42,13 +42,22 @@ class _OwnedLog:
 
     def __init__(self, stream: Stream, writer: StreamWriter) -> None:
         self._stream, self._writer, self._core = stream, writer, writer.core
-        self.confirm_ownership, self.flush, self.roll = writer.confirm_ownership, writer.flush, writer.roll
 
     @property
     def is_owner(self) -> bool:
         return self._writer.is_owner
 
-    def reasons_to_close(self) -> list[Awaitable[object]]:
+    async def confirm_ownership(self) -> None:
+        await self._writer.confirm_ownership()
+
+    async def flush(self) -> int:
+        """Make all records visible to native readers, and return the last transaction id."""
+        return await self._writer.flush()
+
+    async def roll(self) -> None:
+        await self._writer.roll()
+
+    def reasons_to_close(self) -> list[Coroutine[Any, Any, object]]:
         """Return waits that end when another client asks for the lock, or the lock is lost or in doubt."""
         return [self._writer.lock_requested(), self._writer.ownership_lost(in_doubt=True)]
 
@@ -84,7 +93,7 @@ class PartitionWriter(_OwnedLog):
             raise
         return cls(stream, await stream.open_writer(lock, writer_policy, status=PRODUCER_STATE))
 
-    async def recovered(self) -> Sequence[SegmentMetadata] | None:
+    async def recovered(self) -> Sequence[SegmentMetadata]:
         """Return the newest segments as the recovery left them, if they are known."""
         return await self._core.sender.store.recovered()
 

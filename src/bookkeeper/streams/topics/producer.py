@@ -84,7 +84,7 @@ class TopicProducer:
         self._tasks = TaskScope(self._context.runtime, f"writing {topic.name}")
         self._partitions: dict[int, _Partition] = {}
         self._queued: dict[int, list[bytes]] = defaultdict(list)
-        self._keyless_bytes = self._context.runtime.random.randrange(topic.partitions) * STICKY_BYTES
+        self._keyless_bytes = self._context.runtime.random("topic producer").randrange(topic.partitions) * STICKY_BYTES
 
     async def refresh(self) -> None:
         """Take over new partitions and configurations. Raises `TopicNotFoundError`."""
