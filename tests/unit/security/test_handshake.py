@@ -56,8 +56,8 @@ def one_way_tls(pki):
     return pki.bookie_settings() | {"tlsClientAuthentication": False}
 
 
-async def upgrade(client, pki, pipelined=b"", late=b"", identity=None):
-    client.send(START_TLS + pipelined)
+async def upgrade(client, pki, pipelined=b"", late=b"", identity=None, before=b""):
+    client.send(before + START_TLS + pipelined)
     assert v3.decode_response(await client.body()).status == Status.EOK
     client.send(late)
     context = ssl.create_default_context(cafile=pki.ca)
@@ -118,6 +118,23 @@ async def test_plaintext_during_the_upgrade_is_never_trusted(start, pki, when):
             with suppress(AttributeError):  # asyncio raises this if the bookie has closed first
                 client.writer.transport.abort()
     assert bookie.stats.WRITE_BYTES == 0
+
+
+async def test_an_auth_that_overtakes_start_tls_can_only_begin_the_exchange(start, pki):
+    bookie = await start(one_way_tls(pki) | TOKEN_BOOKIE)
+    opening = v3.encode_request(auth(b""))
+    for token, status in ((b"", Status.EOK), (TOKEN, Status.EUA)):
+        async with RawClient.to(bookie) as client:
+            await upgrade(client, pki, before=v3.encode_request(auth(token)))
+            assert v3.decode_response(await client.body()).status == status
+            assert not bookie.connections()
+            with suppress(AttributeError):
+                client.writer.transport.abort()
+    async with RawClient.to(bookie) as client:
+        with pytest.raises(OSError):
+            await upgrade(client, pki, before=opening, pipelined=opening)
+    async with RawClient.to(bookie) as client:  # a client without TLS is still served
+        assert (await client.v3(auth(b""))).status == Status.EOK
 
 
 async def test_rounds_and_sizes_are_bounded(start):

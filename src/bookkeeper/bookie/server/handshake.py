@@ -3,14 +3,14 @@
 A `Connection` is created only for an accepted peer, so no request handler needs a check. The stages run in this
 order and never repeat:
 
-1. *TLS*, if the first request is START_TLS. Java's SASL client sends its first AUTH in plaintext at this point. That
-   request is saved for the next stage, and may begin authentication but never complete it. Any other plaintext request
-   closes the connection.
+1. *TLS*, if the first request is START_TLS. Java's SASL client sends its first AUTH in plaintext just before or after
+   it. That request is saved for the next stage, and may begin authentication but never complete it. Any other plaintext
+   request closes the connection.
 2. *Authentication*, if an authentication provider is configured. Each AUTH request is one step of the exchange, until
    the provider names a principal. Other requests get the status EUA (unauthorized).
 
 A peer is denied if it lacks required TLS or the provider refuses to start. All its requests then get EUA, and AUTH
-responses include the reason. START_TLS closes the connection unless it is the first request.
+responses include the reason. A later START_TLS closes the connection.
 
 Handshakes have their own share of the file descriptors, so they cannot evict accepted connections.
 """
@@ -46,6 +46,10 @@ MAX_REQUESTS = 256
 
 LINGER_SECONDS = 1.0
 """The delay before closing, so that a refused client can read its errors: closing with unread input resets TCP."""
+
+OVERTAKEN_SECONDS = 0.25
+"""How long an opening AUTH waits for START_TLS. A busy Java client sends the two in either order, and would continue in
+plaintext after a response."""
 
 TLS_RECORD = b"\x16"
 """The first byte of a TLS ClientHello. No valid frame starts with it, as the length would exceed every limit."""
@@ -111,7 +115,7 @@ class Handshake(HandshakeStream):
         self._shared = shared
         self._requests = 0
         self._reported = False
-        self._early: Call[m.AuthRequest] | None = None  # received in plaintext during the upgrade
+        self._early: Call[m.AuthRequest] | None = None  # received in plaintext, before any upgrade
         self.host = ""
         self.accepted = False
 
@@ -148,7 +152,7 @@ class Handshake(HandshakeStream):
         security = self._shared.security
         if await self.peek(1) == TLS_RECORD:
             raise ProtocolError("TLS must be requested with START_TLS")
-        if await self.next_size() <= MAX_FRAME_BYTES and isinstance((await self._preview()).request, m.StartTlsRequest):
+        if await self._wants_tls():
             await self._upgrade(await self._request())
         if security.tls_required and not self.encrypted:
             await self._deny("TLS is required: set tlsProviderFactoryClass on the client")
@@ -167,6 +171,20 @@ class Handshake(HandshakeStream):
         self.hand_over(self._shared.connection())
         self.accepted = True
 
+    async def _wants_tls(self) -> bool:
+        """Return whether the client asks for TLS, after saving an AUTH that has overtaken its START_TLS."""
+        if self._shared.security.tls is not None and await self._next_is(m.AuthRequest):
+            self._early = await self._request()
+            try:
+                async with asyncio.timeout(OVERTAKEN_SECONDS):
+                    await self.peek(1)
+            except TimeoutError:
+                return False
+        return await self._next_is(m.StartTlsRequest)
+
+    async def _next_is(self, kind: type) -> bool:
+        return await self.next_size() <= MAX_FRAME_BYTES and isinstance((await self._preview()).request, kind)
+
     async def _upgrade(self, start: Call[m.StartTlsRequest]) -> None:
         tls = self._shared.security.tls
         if tls is None:
@@ -175,7 +193,7 @@ class Handshake(HandshakeStream):
         self.write(start.response(m.StartTlsResponse(Status.EOK)))
         if await self.peek(1) != TLS_RECORD:
             early = decode_call(await self.read_frame())
-            if not isinstance(early.request, m.AuthRequest):
+            if self._early is not None or not isinstance(early.request, m.AuthRequest):
                 raise ProtocolError("a plaintext request followed START_TLS")
             self._early = early
         await self.start_tls(tls.current())
@@ -188,7 +206,7 @@ class Handshake(HandshakeStream):
             )
             try:
                 token = await self._shared.threads.run(mechanism.step, call.request.payload)
-                if mechanism.principal and call is early:
+                if mechanism.principal and call is early and self.encrypted:
                     raise UnauthorizedError("the credentials were sent in plaintext, before the TLS handshake")
             except UnauthorizedError as error:
                 self._refuse(call, str(error))
