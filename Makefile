@@ -3,7 +3,8 @@ SHELL  := /bin/bash
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-INSTALL := BOOKKEEPER_COMPILED=0 $(BIN)/pip install --quiet --constraint constraints.txt
+INSTALL := BOOKKEEPER_COMPILED=0 $(BIN)/python venv_install.py
+CONCURRENTLY := --no-print-directory --jobs
 FILE   ?=
 export FILE
 SEEDS  ?= 1000
@@ -66,7 +67,7 @@ jdk: java
 
 $(VENV)/.base: pyproject.toml constraints.txt | python
 	@echo "setting up $(VENV) (200 MB)" >&2
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv --without-pip $(VENV)
 	$(INSTALL) -e '.[compile]'
 	@touch $@
 
@@ -79,9 +80,21 @@ $(VENV)/.ready: $(VENV)/.base
 	$(INSTALL) -e '.[test]'
 	@command -v krb5-config >/dev/null && $(INSTALL) gssapi || \
 	  echo "skipping the Kerberos tests: gssapi needs libkrb5-dev and a C compiler" >&2
-	@$(BIN)/python -m compileall -q src
 	@touch $@
 
+# Without this, each worker would compile the same modules. The run itself reports any error.
+$(VENV)/.collected: $(VENV)/.ready
+	@echo "compiling the quick tests to byte code" >&2
+	@$(BIN)/pytest --collect-only --stage quick >/dev/null || true
+	@touch $@
+
+# The demos and `make test` compile only what they import. Some packages ship files that are not valid Python.
+$(VENV)/.bytecode: $(VENV)/.ready
+	@echo "compiling the dependencies to byte code" >&2
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ src $(VENV)/lib || true
+	@touch $@
+
+# These caches cost more than they save in `make test`, which starts Spark once.
 $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compiled_spark.py | java
 	@echo "building start-up caches for Spark and the tests (200 MB)" >&2
 	@$(BIN)/python -m tests.support.compiled_spark
@@ -90,13 +103,14 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 	@touch $@
 
 .PHONY: setup
-setup: $(VENV)/.ready compile ## create .venv with the package and the test dependencies (about 5 minutes)
+setup: $(VENV)/.base ## create .venv with the package and the test dependencies (about 3 minutes)
+	@$(MAKE) $(CONCURRENTLY) --silent compile $(VENV)/.bytecode
 
 .PHONY: lock
 lock: python ### update constraints.txt to the newest versions that pyproject.toml allows
 	$(PYTHON) -m venv build/lock
 	build/lock/bin/pip install --quiet --upgrade uv
-	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --upgrade \
+	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --group install --universal --python-version 3.11 --upgrade \
 	  --no-annotate --custom-compile-command 'make lock' --output-file constraints.txt
 
 .PHONY: clean
@@ -133,7 +147,11 @@ try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster un
 # --- Tests ---
 
 .PHONY: test
-test: java setup lint $(VENV)/.quick ## lint, types and quick tests of every layer (3 to 5 minutes; JDK)
+test: java ## lint, types and quick tests of every layer (3 to 5 minutes; JDK)
+	@$(MAKE) $(CONCURRENTLY) lint test-quick || { echo "make test failed: see the step marked *** above" >&2; exit 1; }
+
+.PHONY: test-quick
+test-quick: java compile $(VENV)/.collected ### make test without lint and types (JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage quick --durations 10 -rfEs
 
 .PHONY: test-all
@@ -278,11 +296,11 @@ model: setup ### model-check the protocol, including searches that need gigabyte
 # --- Code and documentation ---
 
 .PHONY: lint
-lint: setup ## run ruff and mypy --strict
+lint: $(VENV)/.ready ## run ruff and mypy --strict
 	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy
 
 .PHONY: format
-format: setup ## format the code and apply ruff's fixes
+format: $(VENV)/.ready ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 
 $(VENV)/.docs: $(VENV)/.base

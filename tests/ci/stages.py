@@ -47,6 +47,7 @@ QUICK = (
     "tests/unit/spark/test_record_arrays.py",
     "tests/unit/streams/",
     "tests/unit/sync/",
+    "tests/unit/test_compiled.py::test_variable_selects_the_build",  # fails if compiling has failed
     "tests/unit/test_config.py",
 )
 """Prefixes of the test ids in `make test`, which should take about five minutes on two cores."""

@@ -78,3 +78,18 @@ def test_the_quick_stage_reaches_every_package():
     }
     assert set(elsewhere.values()) <= set(QUICK)
     assert packages - named - set(elsewhere) == {"testing"}  # tests/broker runs on it
+
+
+@pytest.mark.parametrize("failing", [None, "ruff", "mypy", "python", "pytest"])
+def test_make_test_fails_if_any_of_its_concurrent_steps_fails(tmp_path, failing):
+    (tmp_path / "bin").mkdir()
+    for name in ("ruff", "mypy", "python", "pytest", "java"):
+        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\necho '{name} version \"17'\nexit {int(name == failing)}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    for stamp in (".base", ".ready", ".collected"):
+        (tmp_path / stamp).touch()
+    command = ["make", "test", f"VENV={tmp_path}", "PYTHON=true"]
+    environ = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    done = subprocess.run(command, cwd=ROOT, env=environ, capture_output=True, text=True)
+    assert bool(done.returncode) == bool(failing), done.stderr
+    assert f"{failing or 'pytest'} version" in done.stdout

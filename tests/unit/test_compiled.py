@@ -90,3 +90,70 @@ def test_public_classes_are_not_compiled():
     bases = [base for name in bookkeeper.__all__ for base in getattr(getattr(bookkeeper, name), "__mro__", ())]
     assert bookkeeper.LedgerWriter in bases
     assert [base for base in bases if base.__module__ in modules] == []
+
+
+@pytest.fixture
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    return hatch_build.Cache()
+
+
+def test_incomplete_cache_entry_is_replaced(cache):
+    cache.get("key", lambda: b"first")
+    os.truncate(cache.directory / "key", 34)
+    assert cache.get("key", lambda: b"second") == cache.get("key", lambda: b"third") == b"second"
+
+
+def test_unusable_cache_is_ignored(cache):
+    cache.directory.touch()
+    assert cache.get("key", lambda: b"result") == b"result"
+
+
+def test_cache_evicts_the_least_recently_used(cache, monkeypatch):
+    monkeypatch.setattr(hatch_build, "CACHE_BYTES", 2500)
+    for time, key in enumerate("ab"):
+        cache.get(key, lambda: bytes(1000))
+        os.utime(cache.directory / key, (time, time))
+    for key in "ac":
+        cache.get(key, lambda: bytes(1000))
+    assert sorted(os.listdir(cache.directory)) == ["a", "c"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(hatch_build.missing_tool()), reason="needs a C compiler")
+def test_build_repeats_only_the_steps_whose_input_changed(cache, tmp_path, monkeypatch):
+    source, steps, run = tmp_path / "source", [], hatch_build.Toolchain.run
+    (source / "broker").mkdir(parents=True)
+    files = {"a.c": "int a;", "b.c": "int b;", "shared.h": ""}
+
+    def generate_c(work):
+        steps.append("mypyc")
+        for name, text in files.items():
+            (work / name).write_text(text)
+        return [{"name": "both", "sources": ["a.c", "b.c"], "include_dirs": [], "extra_compile_args": []}]
+
+    def recording_run(self, *command):
+        steps.extend(files.keys() & command)
+        return run(self, *command)
+
+    def build(python):
+        steps.clear()
+        (source / "compiled.py").write_text(python)
+        return sorted(steps) if hatch_build.build(tmp_path / "_native") else None
+
+    monkeypatch.setenv(compiled.VARIABLE, "auto")
+    monkeypatch.setattr(hatch_build, "PACKAGE", source)
+    monkeypatch.setattr(hatch_build, "generate_c", generate_c)
+    monkeypatch.setattr(hatch_build.compiled, "SOURCES", ())
+    monkeypatch.setattr(hatch_build.Toolchain, "run", recording_run)
+    assert build("1") == ["a.c", "b.c", "mypyc"]
+    assert build("1") == []
+    assert build("2") == ["mypyc"]
+    files["a.c"] = "long a;"
+    assert build("3") == ["a.c", "mypyc"]
+    files["shared.h"] = "extern int b;"
+    assert build("4") == ["a.c", "b.c", "mypyc"]
+    monkeypatch.setenv("CFLAGS", "-fno-inline")
+    assert build("4") == ["a.c", "b.c", "mypyc"]
+    files["a.c"] = "not C"
+    assert build("5") is None
