@@ -308,8 +308,9 @@ $(VENV)/.docs: $(VENV)/.base
 	@touch $@
 
 .PHONY: docs
-docs: $(VENV)/.docs ## regenerate the command and settings references, then build the site
+docs: $(VENV)/.ready $(VENV)/.docs ## regenerate the references and the blocking API's stub, then build the site
 	$(BIN)/python -m bookkeeper.cli.reference docs
+	$(BIN)/python -m tests.support.sync_stubs
 	$(MAKE) --no-print-directory site
 
 .PHONY: site

@@ -21,18 +21,18 @@ from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.loop_thread import LoopThread
 from .appends import AppendQueue, Post, append_all
-from .blocking import Blocking, ClosedAtExit, Deadline
-from .iterator import BlockingIterator
+from .blocking import ClosedAtExit, Deadline
+from .derived import ReadableCalls, WriterCalls
 
 if TYPE_CHECKING:
-    import pyarrow as pa
+    pass
 
 
-class Readable(Blocking):
+class Readable(ReadableCalls):
     """Read operations shared by readers and writers."""
 
     def __init__(self, ledger: ReadableLedger, thread: LoopThread) -> None:
-        super().__init__(thread)
+        super().__init__(ledger, thread)
         self._ledger = ledger
 
     def __repr__(self) -> str:
@@ -68,90 +68,8 @@ class Readable(Blocking):
         """Payload bytes of the ledger, as far as they are known."""
         return self._ledger.length
 
-    def read(self, first: int, last: int, *, timeout: float | None = None) -> list[LedgerEntry]:
-        """Read the confirmed entries `first` to `last`, inclusive."""
-        return self._call(self._ledger.read(first, last), timeout)
-
-    def read_entry(self, entry_id: int, *, timeout: float | None = None) -> LedgerEntry:
-        """Read one confirmed entry. Raises the errors of `read`."""
-        return self._call(self._ledger.read_entry(entry_id), timeout)
-
-    def read_last_entry(self, *, timeout: float | None = None) -> LedgerEntry:
-        """Refresh the LAC and read that entry. Raises `NoSuchEntryError` if there is none."""
-        return self._call(self._ledger.read_last_entry(), timeout)
-
-    def read_unconfirmed(self, first: int, last: int, *, timeout: float | None = None) -> list[LedgerEntry]:
-        """Like `read`, but allow entries beyond the LAC, which may disappear if the writer fails."""
-        return self._call(self._ledger.read_unconfirmed(first, last), timeout)
-
-    def batch_read(
-        self, start: int, *, max_count: int, max_size: int = 0, timeout: float | None = None
-    ) -> list[LedgerEntry]:
-        """Read one or more consecutive confirmed entries, beginning at `start`."""
-        return self._call(self._ledger.batch_read(start, max_count=max_count, max_size=max_size), timeout)
-
-    def batch_read_unconfirmed(
-        self, start: int, *, max_count: int, max_size: int = 0, timeout: float | None = None
-    ) -> list[LedgerEntry]:
-        """Like `batch_read`, but allow entries beyond the LAC; see `read_unconfirmed`."""
-        return self._call(self._ledger.batch_read_unconfirmed(start, max_count=max_count, max_size=max_size), timeout)
-
-    def entries(
-        self,
-        first: int = 0,
-        last: int | None = None,
-        *,
-        window: int = 1024,
-        window_bytes: int = 4 << 20,
-        timeout: float | None = None,
-    ) -> BlockingIterator[LedgerEntry]:
-        """Iterate over the entries `first` to `last`, reading ahead. `timeout` applies to each item."""
-        return BlockingIterator(
-            self._thread,
-            lambda: self._ledger.entries(first, last, window=window, window_bytes=window_bytes),
-            timeout,
-        )
-
-    def read_arrow(
-        self,
-        first: int = 0,
-        last: int | None = None,
-        *,
-        window: int = 1024,
-        window_bytes: int = 4 << 20,
-        timeout: float | None = None,
-    ) -> BlockingIterator[pa.RecordBatch]:
-        """Like `entries`, but yield Arrow record batches. `timeout` applies to each item."""
-        return BlockingIterator(
-            self._thread,
-            lambda: self._ledger.read_arrow(first, last, window=window, window_bytes=window_bytes),
-            timeout,
-        )
-
     def __iter__(self) -> Iterator[LedgerEntry]:
         return self.entries()
-
-    def tail(
-        self, first: int = 0, *, poll_timeout: float = 3.0, parallel: bool = False, timeout: float | None = None
-    ) -> BlockingIterator[LedgerEntry]:
-        """Yield entries as they are confirmed, until the ledger is closed and fully read. `timeout` applies to each
-        item.
-        """
-        return BlockingIterator(
-            self._thread, lambda: self._ledger.tail(first, poll_timeout=poll_timeout, parallel=parallel), timeout
-        )
-
-    def read_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Fetch the LAC from the bookies, update the cached value and return it."""
-        return self._call(self._ledger.read_last_add_confirmed(), timeout)
-
-    def try_read_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Return the first higher LAC that a bookie reports, or else the cached one."""
-        return self._call(self._ledger.try_read_last_add_confirmed(), timeout)
-
-    def read_explicit_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Like `read_last_add_confirmed`, but include the explicit LAC even with `protocol=v2`."""
-        return self._call(self._ledger.read_explicit_last_add_confirmed(), timeout)
 
     def read_last_add_confirmed_and_entry(
         self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
@@ -165,10 +83,6 @@ class Readable(Blocking):
             poll_timeout, timeout = poll_timeout_argument(None, timeout), None
         polling = self._ledger.read_last_add_confirmed_and_entry(entry_id, poll_timeout=poll_timeout, parallel=parallel)
         return self._call(polling, timeout)
-
-    def refresh_metadata(self, *, timeout: float | None = None) -> LedgerMetadata:
-        """Reload the ledger's metadata and return it. Raises `MetadataStoreError`."""
-        return self._call(self._ledger.refresh_metadata(), timeout)
 
 
 class LedgerReader(ClosedAtExit, Readable):
@@ -185,7 +99,7 @@ class LedgerReader(ClosedAtExit, Readable):
             self._call_started(self._ledger.close(), timeout)
 
 
-class Writer(Readable):
+class Writer(Readable, WriterCalls):
     """Operations shared by `LedgerWriter` and `LedgerAdvWriter`."""
 
     _ledger: aio_writer.LedgerWriter | aio_writer.LedgerAdvWriter
@@ -217,10 +131,6 @@ class Writer(Readable):
         self._queue.pass_mark(deadline)
         self._call(self._queue.sent(), deadline.left())
         return self._call(self._ledger.flush(), deadline.left())
-
-    def force(self, *, timeout: float | None = None) -> None:
-        """Make the acknowledged entries of a `DEFERRED_SYNC` writer durable, and advance the LAC."""
-        self._call(self._ledger.force(), timeout)
 
     def __enter__(self) -> Self:
         return self

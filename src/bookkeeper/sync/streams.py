@@ -23,32 +23,19 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from .. import (
-    EARLIEST,
-    CheckedSegment,
-    Codec,
-    Collected,
-    Compacted,
     LostRecords,
-    Maintained,
     Published,
     PublishKey,
     Record,
     Replication,
-    Retained,
-    RetentionPolicy,
     SegmentDraft,
     StreamClosedError,
-    StreamInfo,
-    StreamPolicy,
-    StreamSchema,
-    WritePolicy,
 )
 from .. import Namespace as AsyncNamespace
 from .. import StagedSegment as AsyncStagedSegment
 from .. import Staging as AsyncStaging
 from .. import StreamReader as AsyncStreamReader
 from .. import StreamWriter as AsyncStreamWriter
-from .. import Subscriptions as AsyncSubscriptions
 from .. import open_namespace as opened_namespace
 from ..client.arguments import Payload, check_payloads
 from ..config import ClientConfiguration
@@ -56,14 +43,9 @@ from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopEnded, LoopThread
 from ..streams.dlsn import DLSN
-from ..streams.formats.segment import SegmentMetadata
-from ..streams.operations import Columns
-from ..streams.publishing.collecting import LOST_AFTER
-from ..streams.publishing.marker import Marker
 from ..streams.reading.reader import check_count
 from ..streams.reading.records import RecordBatch
 from ..streams.reading.starts import StartAt, checked_start
-from ..streams.segments.orphans import GRACE_SECONDS
 from ..streams.writing.accumulator import Batch, Positions, TxidRequest
 from ..streams.writing.arguments import (
     OMITTED,
@@ -78,8 +60,16 @@ from ..streams.writing.ownership import LossCallback
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
-from .iterator import BlockingIterator
+from .derived import (
+    NamespaceCalls,
+    StagedSegmentCalls,
+    StagingCalls,
+    StreamReaderCalls,
+    StreamWriterCalls,
+    SubscriptionsCalls,
+)
 from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
+from .operations import Start
 
 T = TypeVar("T")
 
@@ -123,7 +113,7 @@ def open_namespace(
         raise
 
 
-class Namespace(ClosedAtExit, Blocking):
+class Namespace(ClosedAtExit, NamespaceCalls):
     """A set of named streams, returned by `open_namespace`.
 
     Every call takes a `timeout` in seconds (for iterators, per item) and raises `TimeoutError` when it expires. See
@@ -131,7 +121,7 @@ class Namespace(ClosedAtExit, Blocking):
     """
 
     def __init__(self, namespace: AsyncNamespace, thread: LoopThread, client: BookKeeper | None) -> None:
-        super().__init__(thread)
+        super().__init__(namespace, thread)
         self._namespace = namespace
         self._owns_thread = client is None
         self.path = namespace.path
@@ -159,139 +149,6 @@ class Namespace(ClosedAtExit, Blocking):
         if self._owns_thread:
             self._thread.stop()
 
-    def create(
-        self, name: str, *, exist_ok: bool = False, columns: Columns | None = None, timeout: float | None = None
-    ) -> None:
-        """Create a stream; with `columns`, a typed one."""
-        self._call(self._namespace.create(name, exist_ok=exist_ok, columns=columns), timeout)
-
-    def add_columns(self, name: str, columns: Columns, *, timeout: float | None = None) -> StreamSchema:
-        """Add nullable columns to a typed or empty stream, or widen them without loss, and return the schema."""
-        return self._call(self._namespace.add_columns(name, columns), timeout)
-
-    def exists(self, name: str, *, timeout: float | None = None) -> bool:
-        """Return whether the stream exists."""
-        return self._call(self._namespace.exists(name), timeout)
-
-    def delete(
-        self,
-        name: str,
-        *,
-        missing_ok: bool = False,
-        lock_timeout: float | None = 30.0,
-        timeout: float | None = None,
-    ) -> None:
-        """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave."""
-        self._call(self._namespace.delete(name, missing_ok=missing_ok, lock_timeout=lock_timeout), timeout)
-
-    def rename(self, old: str, new: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
-        """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave."""
-        self._call(self._namespace.rename(old, new, lock_timeout=lock_timeout), timeout)
-
-    def first(self, name: str, *, timeout: float | None = None) -> Record:
-        """Return the oldest retained record."""
-        return self._call(self._namespace.first(name), timeout)
-
-    def last(self, name: str, *, recover_abandoned: bool = True, timeout: float | None = None) -> Record:
-        """Return the newest visible record."""
-        return self._call(self._namespace.last(name, recover_abandoned=recover_abandoned), timeout)
-
-    def count(
-        self,
-        name: str,
-        start: DLSN | str = EARLIEST,
-        until: DLSN | str | None = None,
-        *,
-        recover_abandoned: bool = True,
-        timeout: float | None = None,
-    ) -> int:
-        """Count the retained, visible records from `start` to before `until`."""
-        return self._call(self._namespace.count(name, start, until, recover_abandoned=recover_abandoned), timeout)
-
-    def lag(self, name: str, subscriber: str, *, recover_abandoned: bool = True, timeout: float | None = None) -> int:
-        """Return how many retained, visible records a subscriber has not acknowledged."""
-        return self._call(self._namespace.lag(name, subscriber, recover_abandoned=recover_abandoned), timeout)
-
-    def position_for(
-        self, name: str, *, txid: int | None = None, time: datetime | None = None, timeout: float | None = None
-    ) -> DLSN:
-        """Return the position of the first record at or after `txid` or `time`, else the end of the stream."""
-        return self._call(self._namespace.position_for(name, txid=txid, time=time), timeout)
-
-    def verify(self, name: str, *, timeout: float | None = None) -> BlockingIterator[CheckedSegment]:
-        """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment."""
-        return BlockingIterator(self._thread, lambda: self._namespace.verify(name), timeout)
-
-    def recover(
-        self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False, timeout: float | None = None
-    ) -> None:
-        """Complete the segments that a failed writer left open. `open_writer` does this automatically."""
-        self._call(self._namespace.recover(name, lock_timeout=lock_timeout, drop_missing=drop_missing), timeout)
-
-    def recover_abandoned(self, name: str, *, timeout: float | None = None) -> bool:
-        """Make the last acknowledged records of a dead writer visible; return whether there were any."""
-        return self._call(self._namespace.recover_abandoned(name), timeout)
-
-    def maintain(self, *, orphan_grace: float = GRACE_SECONDS, timeout: float | None = None) -> Maintained:
-        """Recover after dead writers, apply retention and compaction, and finish or clean up interrupted publishes."""
-        return self._call(self._namespace.maintain(orphan_grace=orphan_grace), timeout)
-
-    def run_maintenance(
-        self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS, timeout: float | None = None
-    ) -> None:
-        """Call `maintain` every `interval` seconds until cancelled."""
-        self._call(self._namespace.run_maintenance(interval=interval, orphan_grace=orphan_grace), timeout)
-
-    def truncate(
-        self, name: str, before: DLSN | str, *, delete: bool = False, timeout: float | None = None
-    ) -> Retained:
-        """Hide the records before a position from all readers, including offloaded records."""
-        return self._call(self._namespace.truncate(name, before, delete=delete), timeout)
-
-    def purge(self, name: str, policy: RetentionPolicy | None = None, *, timeout: float | None = None) -> Retained:
-        """Apply a retention policy once and return the result."""
-        return self._call(self._namespace.purge(name, policy), timeout)
-
-    def enable_merging(self, *, timeout: float | None = None) -> None:
-        """Allow this namespace's streams to merge small segments, which releases up to 0.3.0 cannot read."""
-        self._call(self._namespace.enable_merging(), timeout)
-
-    def compact(self, name: str, *, force: bool = False, timeout: float | None = None) -> Compacted:
-        """Apply a stream's compaction and merging policies once and return the result."""
-        return self._call(self._namespace.compact(name, force=force), timeout)
-
-    def seal(self, name: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
-        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave."""
-        self._call(self._namespace.seal(name, lock_timeout=lock_timeout), timeout)
-
-    def stage(
-        self,
-        sink: str,
-        epoch: int,
-        *,
-        query: str | None = None,
-        run: str | None = None,
-        timeout: float | None = None,
-    ) -> Staging:
-        """Start a run: a set of ledgers to be published together as one epoch of a sink."""
-        return Staging(self._call(self._namespace.stage(sink, epoch, query=query, run=run), timeout), self._thread)
-
-    def give_up_staging(self, sink: str, path: str, *, timeout: float | None = None) -> None:
-        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
-        self._call(self._namespace.give_up_staging(sink, path), timeout)
-
-    def last_published(self, sink: str, *, timeout: float | None = None) -> Marker | None:
-        """Return the marker of a sink's latest publish, finished or not, or None."""
-        return self._call(self._namespace.last_published(sink), timeout)
-
-    def sinks(self, *, timeout: float | None = None) -> BlockingIterator[str]:
-        """Yield the names of the namespace's sinks in ascending order."""
-        return BlockingIterator(self._thread, self._namespace.sinks, timeout)
-
-    def join_staging(self, path: str, *, timeout: float | None = None) -> Staging:
-        """Join a run that another process started."""
-        return Staging(self._call(self._namespace.join_staging(path), timeout), self._thread)
-
     def publish_segments(
         self,
         drafts: Mapping[str, Sequence[SegmentDraft]],
@@ -313,109 +170,14 @@ class Namespace(ClosedAtExit, Blocking):
         )
         return self._call(publishing, timeout)
 
-    def collect_staged(
-        self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0, timeout: float | None = None
-    ) -> Collected:
-        """Finish interrupted publishes and delete staged ledgers that will not be published."""
-        return self._call(self._namespace.collect_staged(lost_after=lost_after, lock_timeout=lock_timeout), timeout)
+    def _open_staging(self, start: Start[AsyncStaging], timeout: float | None) -> Staging:
+        return Staging(self._run(start, timeout), self._thread)
 
-    def policy(self, name: str | None = None, *, timeout: float | None = None) -> StreamPolicy:
-        """Return a stream's own stored policy, or without a name the namespace's."""
-        return self._call(self._namespace.policy(name), timeout)
+    def _open_writer(self, start: Start[AsyncStreamWriter], timeout: float | None) -> StreamWriter:
+        return StreamWriter(self._open(start(), AsyncStreamWriter.abort, timeout), self._thread)
 
-    def codec(self, name: str, *, timeout: float | None = None) -> Codec:
-        """Return a stream's effective codec, `raw` by default."""
-        return self._call(self._namespace.codec(name), timeout)
-
-    def schema(self, name: str, *, timeout: float | None = None) -> StreamSchema | None:
-        """Return the schema of a typed stream; None for any other or a missing one."""
-        return self._call(self._namespace.schema(name), timeout)
-
-    def set_policy(self, policy: StreamPolicy, name: str | None = None, *, timeout: float | None = None) -> None:
-        """Replace the stored policy of a stream, or without a name the namespace's."""
-        self._call(self._namespace.set_policy(policy, name), timeout)
-
-    def info(self, name: str, *, timeout: float | None = None) -> StreamInfo:
-        """Return a stream's metadata."""
-        return self._call(self._namespace.info(name), timeout)
-
-    def list(self, prefix: str = "", *, recursive: bool = False, timeout: float | None = None) -> BlockingIterator[str]:
-        """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all
-        below it.
-        """
-        return BlockingIterator(self._thread, lambda: self._namespace.list(prefix, recursive=recursive), timeout)
-
-    def watch(self, *, timeout: float | None = None) -> BlockingIterator[frozenset[str]]:
-        """Yield the set of top-level stream names, now and after each change."""
-        return BlockingIterator(self._thread, self._namespace.watch, timeout)
-
-    def watch_segments(self, name: str, *, timeout: float | None = None) -> BlockingIterator[Sequence[SegmentMetadata]]:
-        """Yield a stream's segments, now and after each change."""
-        return BlockingIterator(self._thread, lambda: self._namespace.watch_segments(name), timeout)
-
-    def unbind(self, *, force: bool = False, timeout: float | None = None) -> None:
-        """Remove the namespace's binding to its cluster. Policies and streams are kept."""
-        self._call(self._namespace.unbind(force=force), timeout)
-
-    def open_writer(
-        self,
-        name: str,
-        *,
-        policy: WritePolicy | None = None,
-        create: bool = False,
-        lock_timeout: float | None = 30.0,
-        keyed: bool = False,
-        reopen: bool = False,
-        reopen_timeout: float | None = 300.0,
-        timeout: float | None = None,
-    ) -> StreamWriter:
-        """Become the exclusive writer of a stream."""
-        opening = self._namespace.open_writer(
-            name,
-            policy=policy,
-            create=create,
-            lock_timeout=lock_timeout,
-            keyed=keyed,
-            reopen=reopen,
-            reopen_timeout=reopen_timeout,
-        )
-        return StreamWriter(self._open(opening, AsyncStreamWriter.abort, timeout), self._thread)
-
-    def open_reader(
-        self,
-        name: str,
-        start: StartAt | str | None = None,
-        *,
-        until: DLSN | str | None = None,
-        tail: bool = True,
-        idle_timeout: float | None = None,
-        ignore_truncation: bool = False,
-        subscriber: str | None = None,
-        exclusive: bool = False,
-        lock_timeout: float | None = 30.0,
-        skip_truncated: bool = False,
-        default_start: StartAt | str = EARLIEST,
-        skip_lost: bool = False,
-        recover_abandoned: bool = True,
-        timeout: float | None = None,
-    ) -> StreamReader:
-        """Open a reader. The start is resolved before this returns."""
-        opening = self._namespace.open_reader(
-            name,
-            start,
-            until=until,
-            tail=tail,
-            idle_timeout=idle_timeout,
-            ignore_truncation=ignore_truncation,
-            subscriber=subscriber,
-            exclusive=exclusive,
-            skip_truncated=skip_truncated,
-            default_start=default_start,
-            skip_lost=skip_lost,
-            recover_abandoned=recover_abandoned,
-            lock_timeout=lock_timeout,
-        )
-        return StreamReader(self._open(opening, AsyncStreamReader.close, timeout), self._thread)
+    def _open_reader(self, start: Start[AsyncStreamReader], timeout: float | None) -> StreamReader:
+        return StreamReader(self._open(start(), AsyncStreamReader.close, timeout), self._thread)
 
     def _open(
         self, opening: Coroutine[Any, Any, T], release: Callable[[T], Awaitable[None]], timeout: float | None
@@ -450,30 +212,8 @@ class Namespace(ClosedAtExit, Blocking):
         return Subscriptions(self._namespace.subscriptions(name), self._thread)
 
 
-class Subscriptions(Blocking):
+class Subscriptions(SubscriptionsCalls):
     """The subscribers of a stream. See `bookkeeper.Subscriptions`."""
-
-    def __init__(self, subscriptions: AsyncSubscriptions, thread: LoopThread) -> None:
-        super().__init__(thread)
-        self._subscriptions = subscriptions
-
-    def get(self, subscriber: str, *, timeout: float | None = None) -> DLSN | None:
-        """Return a subscriber's stored position, or None."""
-        return self._call(self._subscriptions.get(subscriber), timeout)
-
-    def list(self, *, timeout: float | None = None) -> dict[str, DLSN | None]:
-        """Return the stored position of every subscriber."""
-        return self._call(self._subscriptions.list(), timeout)
-
-    def commit(
-        self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None, timeout: float | None = None
-    ) -> None:
-        """Store the position at which a subscriber resumes, creating the subscriber if necessary."""
-        self._call(self._subscriptions.commit(subscriber, position, expected=expected), timeout)
-
-    def delete(self, subscriber: str, *, timeout: float | None = None) -> None:
-        """Delete a subscriber if it exists, so that retention no longer keeps its unread records."""
-        self._call(self._subscriptions.delete(subscriber), timeout)
 
 
 class _RecordPost(Post):
@@ -542,7 +282,7 @@ class _RecordQueue(PostQueue):
         super()._fail(post, error)
 
 
-class StreamWriter(Blocking):
+class StreamWriter(StreamWriterCalls):
     """The exclusive writer of a stream. Leaving its `with` block closes it, or aborts it on Ctrl-C.
 
     See `bookkeeper.StreamWriter` for arguments and errors. Threads may share a writer.
@@ -552,7 +292,7 @@ class StreamWriter(Blocking):
     """
 
     def __init__(self, writer: AsyncStreamWriter, thread: LoopThread) -> None:
-        super().__init__(thread)
+        super().__init__(writer, thread)
         self._writer = writer
         self._queue = _RecordQueue(thread, writer)
 
@@ -576,18 +316,6 @@ class StreamWriter(Blocking):
     def is_owner(self) -> bool:
         """Whether the writer is open and holds the stream's lock, as far as this process knows. Does no I/O."""
         return self._writer.is_owner
-
-    def confirm_ownership(self, *, timeout: float | None = None) -> None:
-        """Prove that no other writer had opened the stream when this call began, or raise `NotOwnerError`."""
-        self._call(self._writer.confirm_ownership(), timeout)
-
-    def ownership_lost(self, *, in_doubt: bool = False, timeout: float | None = None) -> Exception:
-        """Wait until the writer has ended, and return the reason."""
-        return self._call(self._writer.ownership_lost(in_doubt=in_doubt), timeout)
-
-    def lock_requested(self, *, timeout: float | None = None) -> None:
-        """Wait until another client queues for the stream's lock, or the writer has ended."""
-        self._call(self._writer.lock_requested(), timeout)
 
     def on_ownership_lost(self, callback: LossCallback, *, in_doubt: bool = False) -> None:
         """Call `callback(error)` once when `ownership_lost` would return, except for `close` and `abort`.
@@ -681,14 +409,6 @@ class StreamWriter(Blocking):
             last = post
         return count if last is None else count + len(self._outcome(last, deadline()))
 
-    def flush(self, *, timeout: float | None = None) -> int:
-        """Wait until all earlier records are acknowledged and visible to readers; return their last transaction id."""
-        return self._after_posts(self._writer.flush, timeout)
-
-    def roll(self, *, timeout: float | None = None) -> None:
-        """Complete the current segment and start a new one, unless it is empty."""
-        self._after_posts(self._writer.roll, timeout)
-
     def mark_end(self, *, timeout: float | None = None) -> None:
         """Seal the stream permanently and close the writer."""
         self._queue.close()
@@ -732,7 +452,7 @@ class StreamWriter(Blocking):
             raise
         return positions
 
-    def _after_posts(self, call: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
+    def _after_posts(self, call: Start[T], timeout: float | None) -> T:
         deadline = Deadline(timeout)
         self._queue.pass_mark(deadline)
         try:
@@ -743,42 +463,24 @@ class StreamWriter(Blocking):
             raise
 
 
-class Staging(Blocking):
+class Staging(StagingCalls):
     """A run: ledgers to be published together. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
     def __init__(self, staging: AsyncStaging, thread: LoopThread) -> None:
-        super().__init__(thread)
+        super().__init__(staging, thread)
         self._staging = staging
         self.path = staging.path
         """The run's path; pass it to `join_staging` in other processes."""
 
-    def open_segment(
-        self, stream: str, policy: WritePolicy | None = None, *, timeout: float | None = None
-    ) -> StagedSegment:
-        """Start a draft segment for a stream, in a new ledger with the stream's replication."""
-        return StagedSegment(self._call(self._staging.open_segment(stream, policy), timeout), self._thread)
-
-    def merge(
-        self,
-        stream: str,
-        drafts: Sequence[SegmentDraft],
-        policy: WritePolicy | None = None,
-        *,
-        timeout: float | None = None,
-    ) -> SegmentDraft:
-        """Copy several drafts of this run into one, in order."""
-        return self._call(self._staging.merge(stream, drafts, policy), timeout)
-
-    def beat(self, after: float = 0.0, *, timeout: float | None = None) -> None:
-        """Send a heartbeat for a long run, unless one was sent within `after` seconds."""
-        self._call(self._staging.beat(after), timeout)
+    def _open_segment(self, start: Start[AsyncStagedSegment], timeout: float | None) -> StagedSegment:
+        return StagedSegment(self._run(start, timeout), self._thread)
 
 
-class StagedSegment(Blocking):
+class StagedSegment(StagedSegmentCalls):
     """The writer of a draft. Leaving its `with` block without `finish` deletes the ledger."""
 
     def __init__(self, segment: AsyncStagedSegment, thread: LoopThread) -> None:
-        super().__init__(thread)
+        super().__init__(segment, thread)
         self._segment = segment
 
     def __enter__(self) -> StagedSegment:
@@ -804,31 +506,12 @@ class StagedSegment(Blocking):
         """The transaction id of the last record."""
         return self._segment.last_txid
 
-    def append_batch(
-        self,
-        payloads: Sequence[bytes],
-        *,
-        txids: Sequence[int] | None = None,
-        as_sets: bool = False,
-        timeout: float | None = None,
-    ) -> None:
-        """Add records; `finish` waits until they are stored."""
-        self._call(self._segment.append_batch(payloads, txids=txids, as_sets=as_sets), timeout)
 
-    def finish(self, *, timeout: float | None = None) -> SegmentDraft:
-        """Store all records, close the ledger and return the draft."""
-        return self._call(self._segment.finish(), timeout)
-
-    def abort(self, *, timeout: float | None = None) -> None:
-        """Delete the ledger, unless `finish` has succeeded. Idempotent."""
-        self._call(self._segment.abort(), timeout)
-
-
-class StreamReader(ClosedAtExit, Blocking):
+class StreamReader(ClosedAtExit, StreamReaderCalls):
     """A reader of a stream; see `bookkeeper.StreamReader`. Threads may share it: each record goes to one of them."""
 
     def __init__(self, reader: AsyncStreamReader, thread: LoopThread) -> None:
-        super().__init__(thread)
+        super().__init__(reader, thread)
         self._reader = reader
 
     def close(self, *, timeout: float | None = None) -> None:
@@ -849,10 +532,6 @@ class StreamReader(ClosedAtExit, Blocking):
                 return records
         return []
 
-    def ack(self, position: DLSN | Record | str | None = None, *, timeout: float | None = None) -> None:
-        """Store where the subscriber resumes: at a position, after a record, or by default at the reader's position."""
-        self._call(self._reader.ack(position), timeout)
-
     @property
     def position(self) -> DLSN | Any:
         """Where reading continues. Assign any start of `open_reader` to seek."""
@@ -868,10 +547,6 @@ class StreamReader(ClosedAtExit, Blocking):
     def skipped(self) -> list[LostRecords]:
         """The lost records that `skip_lost=True` has passed, in order. Clear the list after handling them."""
         return self._reader.skipped
-
-    def locate(self, *, timeout: float | None = None) -> DLSN:
-        """Resolve `position` to a `Position` in the stream as it is now, and return it."""
-        return self._call(self._reader.locate(), timeout)
 
     def __iter__(self) -> Iterator[Record]:
         return self._iterate(self._reader._cursor.take_one, None)

@@ -7,6 +7,7 @@ import pytest
 
 import bookkeeper
 import bookkeeper.sync
+from tests.support import sync_stubs
 from tests.support.site import ADMIN_GROUPS
 
 NAMES = {name: getattr(bookkeeper.sync, name) for name in bookkeeper.sync.__all__}
@@ -57,3 +58,16 @@ def test_everything_that_waits_has_a_blocking_equivalent():
     functions = {name: public(value).values() if inspect.isclass(value) else [value] for name, value in values.items()}
     waiting = {name for name, some in functions.items() if any(map(waits, filter(inspect.isfunction, some)))}
     assert waiting | {"connect"} == set(NAMES)
+
+
+@pytest.mark.parametrize("module", sync_stubs.MODULES)
+def test_generated_stub_is_current(module):
+    stored = sync_stubs.path_of(module).read_text()
+    assert stored == sync_stubs.stub_of(module), "run `python -m tests.support.sync_stubs`"
+
+
+def test_derived_methods_name_existing_runners():
+    for name in CLASSES:
+        for key, method in inspect.getmembers(NAMES[name], inspect.isfunction):
+            if via := inspect.getclosurevars(method).nonlocals.get("via"):
+                assert hasattr(NAMES[name], via), f"{name}.{key}"
