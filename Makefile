@@ -71,8 +71,15 @@ $(VENV)/.base: pyproject.toml constraints.txt | python
 	$(INSTALL) -e '.[compile]'
 	@touch $@
 
-.PHONY: compile
+# uv installs no byte code. This much is compiled while mypyc, which starts on one core, leaves another idle.
+$(VENV)/.imported: $(VENV)/.base
+	@$(BIN)/python -m compileall -qq src $(addprefix $(VENV)/lib/*/site-packages/,pydantic rich typer) || true
+	@touch $@
+
+.PHONY: compile binaries
 compile: $(VENV)/.base ### compile the data path with mypyc if its source has changed (C compiler)
+	@$(MAKE) $(CONCURRENTLY) --silent binaries $(VENV)/.imported
+binaries: $(VENV)/.base
 	@$(BIN)/python hatch_build.py
 
 $(VENV)/.ready: $(VENV)/.base
@@ -104,7 +111,7 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 
 .PHONY: setup
 setup: $(VENV)/.base ## create .venv with the package and the test dependencies (about 3 minutes)
-	@$(MAKE) $(CONCURRENTLY) --silent compile $(VENV)/.bytecode
+	@$(MAKE) $(CONCURRENTLY) --silent binaries $(VENV)/.bytecode
 
 .PHONY: lock
 lock: python ### update constraints.txt to the newest versions that pyproject.toml allows
@@ -151,7 +158,7 @@ test: java ## lint, types and quick tests of every layer (3 to 5 minutes; JDK)
 	@$(MAKE) $(CONCURRENTLY) lint test-quick || { echo "make test failed: see the step marked *** above" >&2; exit 1; }
 
 .PHONY: test-quick
-test-quick: java compile $(VENV)/.collected ### make test without lint and types (JDK)
+test-quick: java binaries $(VENV)/.collected ### make test without lint and types (JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage quick --durations 10 -rfEs
 
 .PHONY: test-all

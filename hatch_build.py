@@ -186,7 +186,13 @@ def generate_c(work: Path) -> list[dict[str, Any]]:
     sources = [f"bookkeeper/{source}" for source in (*compiled.SOURCES, f"{compiled.PROBE}.py")]
     environ = os.environ | {"PYTHONHASHSEED": "0"}  # the same source must give the same C
     subprocess.run([sys.executable, "-c", GENERATE, *sources], cwd=work, env=environ, check=True)
-    return json.loads((work / "extensions.json").read_text())
+    library, *shims = json.loads((work / "extensions.json").read_text())
+    library["include_dirs"].append("build/bookkeeper")  # mypyc omits it for a group inside a package
+    # As one file, mypyc's runtime library parses Python's headers only once.
+    runtime = [source for source in library["sources"] if "__native" not in source]
+    (work / "runtime.c").write_text("".join((work / source).read_text() for source in runtime))
+    library["sources"] = ["runtime.c", *(source for source in library["sources"] if source not in runtime)]
+    return [library, *shims]
 
 
 def run_mypyc(target: Path) -> dict[str, Any]:

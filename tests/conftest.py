@@ -62,6 +62,16 @@ def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in START_FIRST])
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Pause garbage collection, because nearly every object that collecting tests creates stays alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_finish():
     """Exempt modules and collected tests from garbage collection, which otherwise dominates short tests."""
     gc.collect()

@@ -137,6 +137,13 @@ def test_install_from_a_git_url(tmp_path, environ, build):
     environment.check_quick_start()
 
 
+@pytest.mark.parametrize("installer", ["uv", "pip"])
+def test_make_creates_an_environment_with_a_working_pip(tmp_path, installer):
+    run("make", "-C", ROOT, f"VENV={tmp_path}", f"PYTHON={sys.executable}", tmp_path / ".base", INSTALLER=installer)
+    assert f"Installer: {installer}" in run(tmp_path / "bin" / "pip", "show", "--verbose", "bookkeeper-ledger")
+    assert "Usage" in run(tmp_path / "bin" / "bookkeeper", "--help")
+
+
 def test_lowest_declared_versions(wheel, tmp_path):
     environment = Environment(tmp_path)
     pins = lowest(PROJECT["dependencies"], "zookeeper", "etcd", "arrow", "spark", "broker")
