@@ -85,6 +85,10 @@ binaries: $(VENV)/.base
 $(VENV)/.ready: $(VENV)/.base
 	@echo "installing test dependencies, including Spark (1.3 GB)" >&2
 	$(INSTALL) -e '.[test]'
+	@touch $@
+
+# gssapi is built from source, which takes minutes, and no quick test needs it.
+$(VENV)/.kerberos: $(VENV)/.ready
 	@command -v krb5-config >/dev/null && $(INSTALL) gssapi || \
 	  echo "skipping the Kerberos tests: gssapi needs libkrb5-dev and a C compiler" >&2
 	@touch $@
@@ -111,7 +115,7 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 
 .PHONY: setup
 setup: $(VENV)/.base ## create .venv with the package and the test dependencies (about 3 minutes)
-	@$(MAKE) $(CONCURRENTLY) --silent binaries $(VENV)/.bytecode
+	@$(MAKE) $(CONCURRENTLY) --silent binaries $(VENV)/.kerberos $(VENV)/.bytecode
 
 .PHONY: lock
 lock: python ### update constraints.txt to the newest versions that pyproject.toml allows
