@@ -16,7 +16,7 @@ QUICK = (
     "tests/scenarios/",
     "tests/simulation/test_admin.py",
     "tests/simulation/test_broker.py::test_no_record_or_commit_is_lost_duplicated_or_reordered",
-    "tests/simulation/test_combined.py",
+    "tests/simulation/test_combined.py::test_nothing_is_lost",
     "tests/simulation/test_seeds.py",
     "tests/simulation/test_sinks.py::test_each_batch_is_published_once_when_the_cluster_fails_too",
     "tests/simulation/test_streams.py",
