@@ -271,4 +271,7 @@ class CompileHook(BuildHookInterface):
 
 
 if __name__ == "__main__":
-    build_in_place()
+    try:
+        build_in_place()
+    except KeyboardInterrupt:
+        sys.exit(130)

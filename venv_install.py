@@ -115,4 +115,7 @@ if __name__ == "__main__":
         sys.exit("this is not a virtual environment: run `make setup`")
     with Path(sys.prefix, "pyvenv.cfg").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # make may start several installs at once
-        sys.exit(install(sys.argv[1:]))
+        try:
+            sys.exit(install(sys.argv[1:]))
+        except KeyboardInterrupt:
+            sys.exit(130)
