@@ -119,9 +119,11 @@ SECTIONS = (
         "txidAsTimestamp": (BOOLEAN, "true", "Set `false` if transaction ids are not times"),
         "readFrom": (_one_of("auto", "ledger", "archive"), "auto", "For offloaded segments: `auto` prefers the ledger, "
                      "`archive` prefers the file, `ledger` ignores files"),
-        "startingTimestamp": (INTEGER, None, "Start at the first record at or after this time, in epoch milliseconds. "
-                              "In a keyed stream, whose times have no order, a batch read scans for all matching rows"),
+        "startingTimestamp": (INTEGER, None, "Start at the first record at or after this time, in epoch milliseconds"),
         "startingOffsetsByTimestamp": (TEXT, None, 'The same per stream: `{"clicks": 1700000000000}`'),
+        "timestampMode": (_one_of("filter", "kafka"), None, "In a batch read of a keyed stream, `filter` (the default) "
+                          "scans for the rows between the times. `kafka` turns each time into an offset, as "
+                          "Kafka and `readStream` do, and so includes late records"),
         "startingTxid": (INTEGER, None, "Start at the first record with at least this transaction id"),
         "startingOffsetsByTimestampStrategy": (_one_of("error", "latest"), "error",
                                                "`latest` starts at the end if no record is late enough"),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from base64 import b64decode, b64encode
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
@@ -19,10 +19,13 @@ from .clock import UNKNOWN
 from .context import NamespaceContext
 from .errors import CorruptEntryError
 from .formats.entry import open_entry
+from .formats.kinds import CONTROL
 from .formats.producers import MARKER, SNAPSHOT, BatchMarker, ProducerState
 from .formats.records import HEADER, HEADER_SIZE, leading_control_size
 from .formats.segment import PRODUCER_STATE, SegmentMetadata
+from .formats.stored import StoredRecord
 from .names.paths import LogPaths
+from .reading.cursor import SegmentCursor
 from .reading.history import History
 
 log = logging.getLogger(__name__)
@@ -108,46 +111,47 @@ class StoredProducers:
 
     async def _replay(self, segment: SegmentMetadata, now_ms: int) -> ProducerState | None:
         """Return the state at the end of a segment, or None if its ledger is gone."""
+        cursor = self._history.cursor(segment)
         try:
-            (_, snapshot), *markers = await self._read_records(segment)
+            records = await cursor.follow(lambda: state_records(cursor), to_file=False)
         except (NoSuchLedgerError, NoSuchEntryError):
             return None
-        state = ProducerState.decode(snapshot)
-        for position, payload in markers:
+        if not (records and records[0].payload.startswith(SNAPSHOT)):
+            raise StreamStateError(
+                f"segment {segment.number} of {self._paths.name} has producer state that needs a newer release"
+            )
+        state = ProducerState.decode(records[0].payload)
+        for _, _, position, _, payload in records[1:]:
             marker = BatchMarker.decode(payload)
             if stored := min(marker.size - marker.skipped, segment.records - position):  # only the last can be torn
                 state.add(marker, stored, segment.sequence_id + position, now_ms)
         return state
 
-    async def _read_records(self, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-        """Read a segment's producer state records, retrying if compaction replaces the segment's ledger meanwhile."""
-        while True:
-            try:
-                return await self._since_last_snapshot(segment)
-            except BKError:
-                if (newer := await self._history.replacement(segment)) is None:
-                    raise
-                segment = newer
 
-    async def _since_last_snapshot(self, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-        """Read a segment's last snapshot and the markers after it. Return each as a pair of the number of user records
-        before it and its payload."""
-        found = []
-        async with await self._history.store.open(segment) as ledger:
-            end, count = ledger.last_add_confirmed + 1, FIRST_READ_ENTRIES
-            while end > 0:
-                start = max(end - count, 0)
-                for entry in reversed(await ledger.read(start, end - 1)):
-                    body = open_entry(memoryview(entry.data))
-                    payload = bytes(body[HEADER_SIZE : leading_control_size(body)])
-                    if payload.startswith((MARKER, SNAPSHOT)):
-                        found.append((HEADER.unpack_from(body)[0] >> 16, payload))
-                    if payload.startswith(SNAPSHOT):
-                        return found[::-1]
-                end, count = start, min(4 * count, MAX_READ_ENTRIES)
-        raise StreamStateError(
-            f"segment {segment.number} of {self._paths.name} has producer state that needs a newer release"
-        )
+async def state_records(
+    cursor: SegmentCursor, most: int = MAX_READ_ENTRIES, pause: Callable[[], Awaitable[object]] | None = None
+) -> list[StoredRecord]:
+    """Return a segment's last snapshot of producer state, if any, and the batch markers after it.
+
+    Reads backwards, at `most` so many entries at a time, and awaits `pause` after each read.
+    """
+    found = []
+    async with await cursor.open() as ledger:
+        end, count = ledger.last_add_confirmed + 1, min(FIRST_READ_ENTRIES, most)
+        while end > 0:
+            start = max(end - count, 0)
+            for entry in reversed(await ledger.read(start, end - 1)):
+                body = open_entry(memoryview(entry.data))
+                payload = bytes(body[HEADER_SIZE : leading_control_size(body)])
+                if payload.startswith((MARKER, SNAPSHOT)):
+                    metadata, txid, _ = HEADER.unpack_from(body)
+                    found.append(StoredRecord(0, CONTROL, metadata >> 16, txid, payload))
+                if payload.startswith(SNAPSHOT):
+                    return found[::-1]
+            end, count = start, min(4 * count, most)
+            if pause is not None:
+                await pause()
+    return found[::-1]
 
 
 def _newest_with_state(segments: Sequence[SegmentMetadata]) -> SegmentMetadata | None:

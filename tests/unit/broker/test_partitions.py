@@ -297,7 +297,7 @@ async def test_segments_can_be_published_while_a_producer_writes(k):
 
 @simulated()
 async def test_offloaded_segments_are_fetched_from_their_files(k, tmp_path, monkeypatch):
-    monkeypatch.setattr("bookkeeper.streams.reading.history.ARCHIVE_SEEK_ENTRIES", 2)
+    monkeypatch.setattr("bookkeeper.streams.reading.archived.SEEK_ENTRIES", 2)
     await k.create(segment_bytes=2000)
     me, base = await k.producer_id(), k.now_ms() - 1000
     sent = [KafkaRecord(b"%d" % number, b"key", base + number) for number in range(90)]

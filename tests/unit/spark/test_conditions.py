@@ -129,4 +129,4 @@ async def test_segments_that_cannot_have_such_records_are_not_read(
     options = StreamOptions.parse({"uri": "x", "stream": "a", "where": where}, streaming=False)
     planner = StreamPlanner(namespace, options)
     partitions = await planner.batch_partitions()
-    assert {part.number for partition in partitions for part in partition.slices.values()} == read
+    assert {part.segment.number for partition in partitions for part in partition.slices.values()} == read

@@ -181,8 +181,8 @@ class Query:
                 for piece in partition.ranges:
                     part = partition.slices[piece.ledger_id]
                     first, stop = (
-                        DLSN(part.number, *part.first),
-                        DLSN(part.number, *part.stop or (piece.last + 1, 0)),
+                        DLSN(part.segment.number, *part.first),
+                        DLSN(part.segment.number, *part.stop or (piece.last + 1, 0)),
                     )
                     found = await records(self.namespace, part.stream)
                     batches[-1] += "".join(each.value.decode() for each in found if first <= each.position < stop)

@@ -26,12 +26,18 @@ from bookkeeper.streams.formats.entry import decode_entry, encode_entry
 from bookkeeper.streams.formats.keyed import KeyedRecord, encode_keyed
 from bookkeeper.streams.formats.record_set import encode_set
 from bookkeeper.streams.formats.records import CONTROL, LARGEST_PAYLOAD, SET, encode_record, encode_records
+from bookkeeper.streams.formats.segment import TAGGED, SegmentMetadata
 
 CHANCE = random.Random(20)
 EVEN = [CHANCE.randbytes(100) for _ in range(90)]
 UNEVEN = [CHANCE.randbytes(CHANCE.choice((0, 1, 7, 200, 3000))) for _ in range(90)]
 EMPTY = [b""] * 300
 URI = "distributedlog-sqlite:///no/such.db?namespace=/ns"
+
+
+def slice_of(first=(0, 0), stop=None, **fields):
+    segment = SegmentMetadata(ledger_id=7, number=4, **{"first_txid": 0, "start_sequence_id": 0, **fields})
+    return SegmentSlice("s", segment, first, stop)
 
 
 def rows(entries: Sequence[bytes], part: SegmentSlice, **options: str) -> list[dict[str, Any]]:
@@ -53,7 +59,7 @@ def by_objects(entries, part, **options):
         for slot, _, position, txid, payload in decode_entry(data).users():
             if (entry, slot) < part.first or (part.stop and part.stop <= (entry, slot)):
                 continue
-            txid, number = max(txid, part.first_txid), part.sequence_id + position - 1
+            txid, number = max(txid, part.segment.first_txid), part.segment.sequence_id + position - 1
             timed = txid < 1 << 60 and "txidAsTimestamp" not in options
             row = {
                 "stream": "s", "segment": 4, "ledger_id": 7, "entry_id": entry, "slot": slot, "txid": txid,
@@ -77,7 +83,7 @@ def test_rows_are_those_of_records_one_by_one(
 ) -> None:
     txids = [[0] * len(payloads), range(1000, 1000 + len(payloads)), range(1 << 60, (1 << 60) + len(payloads))]
     entries = [encode_entry(encode_records(payloads, txids[n], 1 + n * len(payloads)), codec) for n in range(3)]
-    part = SegmentSlice("s", 4, True, 900, 5000, *cut)
+    part = slice_of(*cut, first_txid=900, start_sequence_id=5000)
     found = rows(entries, part, **options)
     assert found == by_objects(entries, part, **options)
 
@@ -88,7 +94,7 @@ def test_large_and_small_entries_keep_their_order() -> None:
     for payloads in every:
         entries.append(encode_entry(encode_records(payloads, [1] * len(payloads), position)))
         position += len(payloads)
-    part = SegmentSlice("s", 4, True, 0, 0, (0, 0))
+    part = slice_of()
     for bounds in ({}, {"maxBatchRows": "7"}, {"maxBatchBytes": "2000"}):
         found = rows(entries, part, **bounds)
         assert [row["payload"] for row in found] == [payload for payloads in every for payload in payloads]
@@ -108,13 +114,13 @@ def test_large_and_small_entries_keep_their_order() -> None:
 )
 def test_control_records_sets_and_gaps(body: bytes) -> None:
     entry = encode_entry(body)
-    part = SegmentSlice("s", 4, True, 0, 0, (0, 0))
+    part = slice_of()
     assert rows([entry] * 2, part) == by_objects([entry] * 2, part)
 
 
 def test_entries_without_envelopes() -> None:
     entries = [encode_records(EVEN, [1] * 90, 1), encode_records(UNEVEN, [1] * 90, 91)]
-    found = rows(entries, SegmentSlice("s", 4, False, 0, 0, (0, 0)))
+    found = rows(entries, slice_of(version=3))
     assert [row["payload"] for row in found] == EVEN + UNEVEN
 
 
@@ -122,7 +128,7 @@ def test_corruption_is_reported_with_its_position() -> None:
     body = encode_records(UNEVEN, [1] * 90, 1)
     for damaged in (encode_entry(body[:-1]), encode_entry(body)[:-1], b"\x07" + encode_entry(body)[1:]):
         with pytest.raises(CorruptEntryError, match="stream s, segment 4, ledger 7, entry 1: "):
-            rows([encode_entry(body), damaged], SegmentSlice("s", 4, True, 0, 0, (0, 0)))
+            rows([encode_entry(body), damaged], slice_of())
 
 
 @pytest.mark.parametrize("payloads", [EVEN * 30, UNEVEN * 3, EMPTY], ids=["even", "uneven", "empty"])
@@ -176,10 +182,9 @@ def test_keyed_columns_match_keyed_records(other):
         for value, key, headers, time in zip(*columns, strict=True)
     ] == list(map(KeyedRecord.decode, payloads[1:]))
     for damaged in b"KV\1", b"KV\1\1\5abc", b"KV\1\4abc", b"KV\1\x08x":
-        with pytest.raises(CorruptEntryError):
-            split_keyed(spans([damaged, *payloads]))
+        assert [each[0].as_py() for each in split_keyed(spans([damaged, *payloads]))] == [damaged, None, None, None]
 
 
 def test_positions_carry_the_tag_of_their_segment() -> None:
-    (row,) = rows([encode_entry(encode_record(b"x", 5, 1))], SegmentSlice("s", 4, True, 0, 0, (0, 0), tag=17))
-    assert row["dlsn"] == str(DLSN(4, row["entry_id"], 0).tagged(17))
+    (row,) = rows([encode_entry(encode_record(b"x", 5, 1))], slice_of(status=TAGGED))
+    assert row["dlsn"] == str(DLSN(4, row["entry_id"], 0).tagged(7))

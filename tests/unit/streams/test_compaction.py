@@ -224,9 +224,9 @@ async def test_outdated_segment_metadata_leads_to_the_current_ledger(ns):
         await compact(ns)
     last = (await read(ns))[2].position
     for old in versions:
-        entries = history.entries(old, old.first, tail=False)
+        entries = history.cursor(old).entries(old.first, tail=False)
         assert [number async for *_, stored in entries for number in stored.positions] == [3, 4, 6]
-        assert (await history.find_record(old, 6), await history.records_before(old, last)) == (last, 5)
+        assert (await history.cursor(old).find_record(6), await history.cursor(old).records_before(last)) == (last, 5)
 
 
 async def test_a_tailing_reader_passes_emptied_segments_and_finds_the_seal(ns):

@@ -125,14 +125,14 @@ async def test_outdated_segment_metadata_answers_as_before(ns):
 
     async def answers(segment):
         records = [each for each in everything if segment.number <= each.segment <= segment.last_number]
-        entries = history.entries(segment, segment.first, tail=False)
+        entries = history.cursor(segment).entries(segment.first, tail=False)
         return (
-            [(member.number, entry, *each) async for member, entry, stored in entries for each in stored.users()],
-            [await history.records_before(segment, each.position) for each in everything],
-            [await history.stored_before(segment, each.position) for each in everything],
-            [await history.find_record(segment, number + 1) for number in range(len(records))],
-            [await history.find_stored(segment, number) for number in range(len(records))],
-            await history.find_txid(segment, records[-1].txid),
+            [(member.number, entry, *each) async for member, entry, visible, _ in entries for each in visible],
+            [await history.cursor(segment).records_before(each.position) for each in everything],
+            [await history.cursor(segment).stored_before(each.position) for each in everything],
+            [await history.cursor(segment).find_record(number + 1) for number in range(len(records))],
+            [await history.cursor(segment).find_stored(number) for number in range(len(records))],
+            await history.cursor(segment).find_txid(records[-1].txid),
             await history.is_listed(segment),
         )
 

@@ -6,7 +6,7 @@ import pytest
 
 from bookkeeper.errors import NoSuchLedgerError, StreamMetadataError
 from bookkeeper.streams.reading import seek
-from bookkeeper.streams.reading.starts import shown_time
+from bookkeeper.streams.reading.times import TimeSearch, find_offset_at_latest_time
 from bookkeeper.streams.stream import Stream
 
 from .test_stale_positions import write
@@ -18,7 +18,7 @@ async def test_a_search_by_time_skips_records_truncated_since_the_listing(ns, de
     history = (await Stream.load(ns.context, "a")).history
     segments = await history.segments()
     await ns.truncate("a", positions[3], delete=delete)
-    assert (await seek.find_time(history, segments, 0, shown_time))[0].payload == b"d"
+    assert (await TimeSearch(history, 0).first(segments)).position == positions[3]
 
 
 async def test_a_search_in_a_partition_fails_if_the_open_ledger_is_missing(ns, monkeypatch):
@@ -26,9 +26,9 @@ async def test_a_search_in_a_partition_fails_if_the_open_ledger_is_missing(ns, m
         await writer.append(b"a")
         history = (await Stream.load(ns.context, "a")).history
         monkeypatch.setattr(history.store, "open", AsyncMock(side_effect=NoSuchLedgerError("deleted")))
-        assert await seek.find_time(history, await history.segments(), 0, shown_time) is None
+        assert await TimeSearch(history, 0).first(await history.segments()) is None
         with pytest.raises(NoSuchLedgerError):
-            await seek.find_offset_at_latest_time(history, await history.segments(), 0)
+            await find_offset_at_latest_time(history, await history.segments(), 0)
 
 
 async def test_planning_continues_while_the_stream_is_being_renamed(ns):

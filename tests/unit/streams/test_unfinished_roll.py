@@ -11,6 +11,7 @@ from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import snapshot_by_id
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.reading.cursor import SegmentCursor
 from bookkeeper.streams.reading.scan import Scan
 from bookkeeper.streams.reading.seek import RangePlanner, ScanOptions
 from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
@@ -92,11 +93,11 @@ async def test_an_old_list_gives_the_sequence_id_after_the_first_was_deleted(ns)
     assert (await history.numbered(listed, listed[-1])).sequence_id == 3
 
 
-async def test_a_scan_does_not_pass_an_entry_that_it_could_not_number(ns):
+async def test_a_scan_does_not_pass_an_entry_that_it_could_not_number(ns, monkeypatch):
     async with two_open_segments(ns) as history:
         start = (await history.segments())[-1].first
         scan = Scan(history, ScanOptions(until=start._replace(entry=1)), start)
-        history.records_before = AsyncMock(side_effect=BKError("unreadable"))
+        monkeypatch.setattr(SegmentCursor, "records_before", AsyncMock(side_effect=BKError("unreadable")))
         with pytest.raises(BKError, match="unreadable"):
             await anext(scan.batches())
         assert not scan.reached_until

@@ -12,7 +12,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from ...errors import BookKeeperError
 from ...streams.topics.acls import Operation
-from ...streams.topics.offsets import end_of_epoch
 from ...streams.topics.topic import Topic, is_topic_name
 from ..access.authorizer import CLUSTER, TOPIC, Access
 from ..encoding import wire
@@ -183,7 +182,9 @@ class _Fetch:
             partition.report_missed(cursor.offset)
             return self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
         while cursor.offset < records.end and (limit := self._limit(cursor)) > 0:
-            cached = self._cache.get(records.key, cursor.offset) if cursor.offset >= records.compacted_end else None
+            cached = self._cache.get(records.key, cursor.offset)
+            if cached is not None and not records.is_as_written(cursor.offset, cached[1]):
+                cached = None
             if cached is None or (self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD):
                 self._first_is_unread = not self._size
                 return True
@@ -394,7 +395,7 @@ class ConsumerApis:
             epoch, current = wanted["leader_epoch"], cluster.epoch
             if not 0 <= epoch <= max(current, cluster.announced_epoch(cluster.node_id)):
                 return {}
-            diverges = await end_of_epoch(partition.log.stream.history, partition.log.segments, epoch, current)
+            diverges = await partition.log.end_of_epoch(epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}
 
         return await self._for_partitions(

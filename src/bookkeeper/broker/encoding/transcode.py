@@ -16,6 +16,7 @@ from typing import Final, final
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
 from mypy_extensions import i32, i64
 
+from ...streams.formats.kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
 from .codec import write_varint
 
 MAX_TIMESTAMP: Final = 1 << 60
@@ -27,14 +28,13 @@ BATCH_HEADER: Final = 61
 """The bytes of a Kafka batch before its records."""
 
 _RECORD_HEADER: Final = 20
-_SET: Final = 0x4
 _KV1: Final = 0x4B560100
 _KEY: Final = 1
 _HEADERS: Final = 2
 _TIME: Final = 4
 _NULL: Final = 8
-_FIRST_CLOCK_TXID: Final = 100_000_000_000
-_LAST_CLOCK_TXID: Final = 9_999_999_999_999
+_KV1_VARINT_BYTES: Final = 5
+_NO_BOUND: Final = 1 << 40
 
 
 @final
@@ -57,6 +57,13 @@ class _Cursor:
                 return value
             shift += 7
         raise ValueError("a varint is truncated or too long")
+
+    def kv1_size(self) -> i64:
+        start = self.at
+        value = self.unsigned()
+        if self.at - start > _KV1_VARINT_BYTES:
+            raise ValueError("a varint is too long")
+        return value
 
     def signed(self) -> i64:
         value = self.unsigned()
@@ -249,14 +256,14 @@ def _headers_to_kv1(source: _Cursor, count: i64) -> bytes:
 
 
 def _headers_from_kv1(source: _Cursor) -> bytes:
-    out, count = BytesWriter(), source.unsigned()
+    out, count = BytesWriter(), source.kv1_size()
     write_varint(out, min(count, source.end) << 1)
     for _ in range(count):
-        name = source.take(source.unsigned())
+        name = source.take(source.kv1_size())
         name.decode()
         write_varint(out, len(name) << 1)
         out.write(name)
-        size = source.unsigned() - 1
+        size = source.kv1_size() - 1
         value = source.take(size) if size > 0 else b""
         write_varint(out, _zigzag(size))
         out.write(value)
@@ -270,7 +277,7 @@ def has_record_sets(body: bytes, start: int, end: int) -> bool:
     while source.at < source.end:
         header = source.skip(_RECORD_HEADER)
         source.skip(i64(read_i32_be(body, header + 16)))
-        found = found or read_i64_be(body, header) & _SET != 0
+        found = found or read_i64_be(body, header) & SET != 0
     return found
 
 
@@ -282,11 +289,21 @@ class RecordsBuilder:
     - `min_txid`: the segment's first transaction id, which replaces lower ones.
     - `sparse`: whether positions may be missing, because compaction has removed their records.
     - `out`: the buffer of an earlier builder. A new one would be copied each time that it grows.
+    - `bounds`: `Visibility.bounds` as positions. The batch covers the offsets of hidden records, but omits them.
     """
 
     def __init__(
-        self, keyed: bool, position: int, min_txid: int, sparse: bool = False, out: BytesWriter | None = None
+        self,
+        keyed: bool,
+        position: int,
+        min_txid: int,
+        sparse: bool = False,
+        out: BytesWriter | None = None,
+        bounds: tuple[int, ...] = (),
     ) -> None:
+        self._bounds = bounds
+        self._passed: i64 = 0
+        self._shown_until: i64 = 0
         self._sparse = sparse
         self._keyed = keyed
         self._position: i64 = position
@@ -320,11 +337,15 @@ class RecordsBuilder:
             source.at = header + _RECORD_HEADER
             source.end = source.at + i64(read_i32_be(body, header + 16))
             ahead = (metadata >> 16 & 0x7FFFFFFF) - (self._position + self.span)
-            if not metadata & 0xFFFF and ahead >= 0:
+            if not metadata & FLAGS and ahead >= 0:
                 if ahead and not self._sparse:
                     raise ValueError("the positions of its records are not consecutive")
                 self.span += ahead
-                time = txid if _FIRST_CLOCK_TXID <= txid <= _LAST_CLOCK_TXID else -1
+                if self._position + self.span >= self._shown_until and self._is_hidden(self._position + self.span):
+                    self.span += 1
+                    source.at = source.end
+                    continue
+                time = txid if FIRST_CLOCK_TXID <= txid <= LAST_CLOCK_TXID else -1
                 length, max_time = len(self.out), self.max_time
                 if not (self._keyed and self._add_keyed(source, time)):
                     source.at = header + _RECORD_HEADER
@@ -339,6 +360,14 @@ class RecordsBuilder:
             source.at = source.end
         return True
 
+    def _is_hidden(self, position: i64) -> bool:
+        while self._passed < len(self._bounds) and self._bounds[self._passed] <= position:
+            self._passed += 1
+        if self._passed & 1:
+            return True
+        self._shown_until = self._bounds[self._passed] if self._passed < len(self._bounds) else _NO_BOUND
+        return False
+
     def _add_keyed(self, source: _Cursor, time: i64) -> bool:
         """Add a record from a keyed (kv1) payload. Returns False if it is invalid; it is then served as a value."""
         if source.end - source.at < 4:
@@ -349,7 +378,7 @@ class RecordsBuilder:
         try:
             if flags & _TIME:
                 time = read_i64_be(source.data, source.skip(8))
-            key = source.take(source.unsigned()) if flags & _KEY else b""
+            key = source.take(source.kv1_size()) if flags & _KEY else b""
             headers = _headers_from_kv1(source) if flags & _HEADERS else b"\0"
         except ValueError:
             return False

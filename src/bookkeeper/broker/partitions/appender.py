@@ -7,7 +7,6 @@ taken from it.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +15,6 @@ from ... import EndOfStreamError
 from ...runtime import Runtime
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
-from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.topics.partition_writer import Acknowledgement, Entry, PartitionWriter
 from ..cluster.epochs import LeaderEpoch
 from ..encoding.batches import ProducedBatch, codec_of, with_offset
@@ -25,8 +23,6 @@ from ..errors import Code, KafkaError, kafka_error
 from ..memory import TailCache
 from .log import Log
 from .producers import ProducerTable
-
-log = logging.getLogger(__name__)
 
 ENTRY_BYTES = 256 << 10
 
@@ -202,11 +198,5 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
     All segments must be completed. If no state is found, `forgotten(may_have_been_deleted)` is called to get the
     highest producer id whose state may be lost.
     """
-    segments = partition_log.ledger_segments
-    if not any(each.status & PRODUCER_STATE for each in segments):
-        segments = await partition_log.all_ledger_segments()
-    if (snapshot := await partition_log.stream.producers.load(segments, now_ms)) is not None:
-        return ProducerTable.decode(snapshot)
-    if lost := any(each.status & PRODUCER_STATE for each in segments):
-        log.info("%s: the producer state was deleted with its segment", partition_log.name)
-    return ProducerTable(await forgotten(lost or (bool(segments) and segments[0].number > 1)))
+    snapshot, may_be_deleted = await partition_log.producer_state(now_ms)
+    return ProducerTable(await forgotten(may_be_deleted)) if snapshot is None else ProducerTable.decode(snapshot)

@@ -9,11 +9,11 @@ from librt.strings import BytesWriter
 from ... import CorruptEntryError
 from ...client.entry import EntrySpan
 from ...streams.formats.blocks import decode_block
+from ...streams.formats.decoding import decode_stored
 from ...streams.formats.entry import open_entry, producer_codec
 from ...streams.formats.records import encode_record, encode_records
-from ...streams.formats.segment import SegmentMetadata
 from ...streams.formats.stored import StoredRecords
-from ...streams.reading.search import decode_stored
+from ...streams.topics.partition_reader import SegmentRead
 from ..encoding.batches import HEADER_SIZE, ZSTD, build_batch
 from ..encoding.transcode import RecordsBuilder, has_record_sets
 
@@ -33,26 +33,28 @@ class ReadOptions(NamedTuple):
 
 
 class BatchCollector:
-    """Collects the records of one segment from `offset` on as Kafka batches, compressed with their producer's codec."""
+    """Collects the records of one segment as Kafka batches, compressed with their producer's codec."""
 
-    def __init__(self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, options: ReadOptions) -> None:
+    def __init__(self, read: SegmentRead, options: ReadOptions) -> None:
         self.options = options
-        self.epoch = epoch
+        self.epoch = read.epoch
         self.full = False
         """Whether records of the last entry were left out."""
-        self._segment = segment
-        self._keyed = keyed
+        self._segment = read.segment
+        self._keyed = read.keyed
+        self._bounds = tuple(bound - read.segment.sequence_id + 1 for bound in read.visibility.bounds)
         self._codec = 0
         self._done: list[bytes] = []
         self._done_bytes = self._stored_bytes = self._body_bytes = 0
-        self._base = offset
+        self._base = read.offset
         self._buffer = BytesWriter()
         self._records = self._new_builder()
 
     def _new_builder(self) -> RecordsBuilder:
         segment = self._segment
         position = self._base - segment.sequence_id + 1
-        return RecordsBuilder(self._keyed, position, segment.first_txid, segment.survivors is not None, self._buffer)
+        sparse = segment.survivors is not None
+        return RecordsBuilder(self._keyed, position, segment.first_txid, sparse, self._buffer, self._bounds)
 
     @property
     def offset(self) -> int:
@@ -117,17 +119,19 @@ class BatchCollector:
         if options.append_time or records.size >= BATCH_BYTES:  # a batch has only one append time
             self.finish()
 
-    def skip_rest(self) -> None:
-        """Move past the segment's remaining offsets, whose records compaction has removed."""
+    def skip_to(self, offset: int) -> None:
+        """Move past offsets whose records are removed or hidden."""
         self.finish()
-        self._base = self._segment.sequence_id + self._segment.records
+        self._base = offset
+        self._records = self._new_builder()
 
     def finish(self) -> list[bytes]:
         """End the current batch, and return all batches."""
-        if (records := self._records).span:
+        if (records := self._records).count:
             append_time = self.options.append_time
             self._done.append(build_batch(records, self._base, self.epoch, append_time=append_time, codec=self._codec))
             self._done_bytes += HEADER_SIZE + records.size
+        if records.span:
             self._base, self._codec = self.offset, 0
             self._records = self._new_builder()
         return self._done

@@ -1,44 +1,18 @@
-"""The read side of a partition: its range of offsets, and reads by offset (spec broker §3).
-
-The end of the log comes from the completed segments, from the acknowledgements of this broker's writer, or from tailing
-the open segment of a native (non-Kafka) writer. The open segment of another broker is not tailed: it may hold
-acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
+"""Serves a partition's records as Kafka batches (spec broker §3).
 
 The log remembers the entry at which each recent read ended. A read that soon continues there starts a read-ahead.
-
-A long segment list is loaded only at both ends, so that a takeover does not cost more for an old partition. A read in
-the gap between them loads more. While the list only grows, as in a takeover, its old end is not loaded again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from functools import partial
 
-from ... import StreamEmptyError
-from ...client.entry import EntrySpan, LedgerEntry
-from ...client.readable import read_spans
-from ...client.reader import LedgerReader
-from ...errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
-from ...metadata.walking import gather_bounded
-from ...runtime import TaskScope
+from ...errors import BookKeeperError
 from ...streams.context import NamespaceContext
-from ...streams.dlsn import DLSN
-from ...streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
-from ...streams.formats.stored import StoredRecords
-from ...streams.names.windows import NEWEST, is_same_list, omits_older, only_appended
-from ...streams.reading.history import Entries
-from ...streams.reading.queries import last_record
-from ...streams.reading.search import decode_stored
-from ...streams.reading.seek import position_of
-from ...streams.reading.segment_list import has_gap, with_offsets
-from ...streams.stream import Stream
-from ...streams.topics.offsets import epoch_of, start_offset
+from ...streams.topics.partition_reader import ArchiveCursors as ArchiveCursors
+from ...streams.topics.partition_reader import PartitionReader, StoredEntries
 from ..cluster.epochs import LeaderEpoch
 from ..cluster.membership import repeat
 from ..encoding.batches import empty_batch, extend_batch
@@ -46,65 +20,12 @@ from ..memory import Pool
 from .backlog import BatchCollector, ReadOptions
 from .read_ahead import ReadAhead
 
-MAX_HIDDEN_RECORDS = 1_000_000
-"""Bounds the search for the end of a segment that keeps growing."""
-
-MAX_READ_ENTRIES = 4096
-MAX_ARCHIVE_CURSORS = 8
-CONCURRENT_SIZES = 16
-
 FILL_SECONDS = 0.25
 """After this time, a read that has records opens no further segment."""
 
 
-@dataclass(slots=True)
-class _Archive:
-    """A read cursor in the Parquet file of an offloaded segment."""
-
-    entries: Entries
-    unfinished: StoredRecords | None = None
-    """The entry that did not fit the previous read."""
-
-
-@dataclass(slots=True)
-class _Sizes:
-    """The cached sizes of a log's completed segments."""
-
-    by_ledger: dict[int, int] = field(default_factory=dict)
-    changes: int = 0
-    """Counts the changes of the segment list."""
-    total: tuple[int, int, int] = (-1, 0, 0)
-    """The value of `changes` at the last `completed_size`, and its result."""
-
-
-class ArchiveCursors:
-    """Keeps a few readers of offloaded segments open between fetches. Each holds a thread and a row group."""
-
-    def __init__(self) -> None:
-        self._cursors: OrderedDict[tuple[int, int], _Archive] = OrderedDict()
-        self._idle: list[tuple[int, int]] = []
-
-    def take(self, ledger_id: int, offset: int) -> _Archive | None:
-        return self._cursors.pop((ledger_id, offset), None)
-
-    async def put(self, ledger_id: int, offset: int, cursor: _Archive) -> None:
-        unused = self._cursors.pop((ledger_id, offset), None)
-        self._cursors[ledger_id, offset] = cursor
-        if len(self._cursors) > MAX_ARCHIVE_CURSORS:
-            unused = self._cursors.popitem(last=False)[1]
-        if unused is not None:
-            await unused.entries.aclose()
-
-    async def close_idle(self) -> None:
-        """Close the read cursors of offloaded segments that have not moved since the previous call."""
-        idle, self._idle = self._idle, list(self._cursors)
-        for key in idle:
-            if (cursor := self._cursors.pop(key, None)) is not None:
-                await cursor.entries.aclose()
-
-
-class Log:
-    """Reads a partition's stream by offset. Calls `on_change` when its offset range or its segments change."""
+class Log(PartitionReader):
+    """A partition's reader that returns Kafka batches, and reads ahead."""
 
     def __init__(
         self,
@@ -115,258 +36,15 @@ class Log:
         responses: Pool,
         on_change: Callable[[], None],
     ) -> None:
-        self.name = name
+        super().__init__(context, name, epoch, archives, repeat, on_change)
         self.key = object()
         """Identifies this log in the tail cache, which must not keep it alive."""
-        self.loaded = False
-        self.start = 0
-        self.end = 0
-        """The high watermark. It never falls."""
-        self.compacted_end = 0
-        """Compaction may have removed records below this offset, so the tail cache must not serve them."""
-        self.lost_records = False
-        """Whether records below `end` were dropped. Their offsets are used again, so a new `Log` must take over."""
-        self.segments: list[SegmentMetadata] = []
-        """The segments with known offsets, including offloaded ones. Of a long list, its ends and what reads need."""
-        self.ledger_segments: Sequence[SegmentMetadata] = ()
-        """The stream's own list of segments, whose ledgers normally exist. Of a long list, only the newest."""
-        self._context, self._epoch, self._archives, self._on_change = context, epoch, archives, on_change
-        self._stream: Stream | None = None
-        self._loading, self._refreshing = asyncio.Lock(), asyncio.Lock()
-        self._keyed = False
-        self._codec_read_at = -1
-        """The newest segment's ledger id when the codec was last read."""
-        self._first: SegmentMetadata | None = None
-        """The segment that `start` was computed from."""
-        self._last_entry = (0, -1)
-        """The number of the open segment, and its entry with the newest record below `end`."""
-        self._last_record: tuple[list[SegmentMetadata], int] | None = None
-        """A value of `segments`, and the offset of the last record that `cover_gap` found with it."""
+        self._now = context.runtime.now
         self._ahead = ReadAhead(context.runtime, name, responses)
-        self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
-        self._tailing: tuple[int, TaskScope] | None = None
-        self._refreshed: Sequence[SegmentMetadata] | None = None
-        """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
-        self._ends: Sequence[SegmentMetadata] = ()
-        """The latest result of `History.ends`. Empty once a completed segment may have changed since."""
-        self._sizes = _Sizes()
-        self._closed = False
-
-    @property
-    def stream(self) -> Stream:
-        assert self._stream is not None
-        return self._stream
-
-    @property
-    def has_open_broker_segment(self) -> bool:
-        return any(not each.completed and each.status & PRODUCER_STATE for each in self.ledger_segments[-2:])
-
-    async def load_stream(self) -> Stream:
-        """Return the stream, loading it on the first call. The partition's reads and writers share this handle."""
-        async with self._loading:
-            self._stream = self._stream or await Stream.load(self._context, self.name)
-        return self._stream
 
     async def close(self) -> None:
-        self._closed = True
         await self._ahead.close()
-        await self._stop_tailing()
-        await self._cache_reader(None)
-
-    async def completed_size(self) -> tuple[int, int]:
-        """Return the bytes of the completed segments, and the highest number among them. Reads only the ledgers that
-        the previous call did not have."""
-        if (changes := self._sizes.changes) != self._sizes.total[0]:
-            completed = [each for each in await self.all_ledger_segments() if each.completed]
-            newest = completed[-1].last_number if completed else -1
-            self._sizes.total = changes, await self._size_of(completed), newest
-        return self._sizes.total[1:]
-
-    async def all_ledger_segments(self) -> Sequence[SegmentMetadata]:
-        """Return `ledger_segments` with any older ones that it omits."""
-        if not omits_older(newest := self.ledger_segments):
-            return newest
-        older = (await self.stream.segments.load()).segments
-        older = [each for each in older if each.number < newest[0].number]
-        return [*older, *(each for each in newest if not older or each.number > older[-1].last_number)]
-
-    async def _size_of(self, completed: Sequence[SegmentMetadata]) -> int:
-        ledgers = {  # the ledger of a truncated segment may be deleted
-            each.stored_ledger_id: None if each.truncation is Truncation.TRUNCATED else each.stored_bytes
-            for each in completed
-        }
-        recorded = sum(filter(None, ledgers.values()))
-        ids = [each for each, size in ledgers.items() if each is not None and size is None]
-        known = self._sizes.by_ledger
-        sizes = self._sizes.by_ledger = {each: known[each] for each in ids if each in known}
-
-        async def read(ledger_id: int) -> None:
-            sizes[ledger_id] = await self._context.ledgers.size(ledger_id)
-
-        await gather_bounded(read, [each for each in ids if each not in sizes], CONCURRENT_SIZES)
-        return recorded + sum(sizes.values())
-
-    # --- the range of offsets ---
-
-    async def follow(self) -> None:
-        """Reload the segment list now and on every change. Raises `StreamNotFoundError` once the stream is deleted."""
-        async with aclosing((await self.load_stream()).segments.watch(NEWEST)) as changes:
-            async for watched in changes:
-                async with self._refreshing:
-                    self._sizes.changes += 1
-                    if self._refreshed is None or only_appended(self._refreshed, watched):
-                        await self._update(watched)
-                    elif not watched or not is_same_list(watched, self._refreshed):
-                        await self._update()  # either list may be the newer one
-                    self._refreshed = None
-
-    async def refresh(self, recovered: Sequence[SegmentMetadata] = ()) -> None:
-        """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment.
-
-        - `recovered`: the list of a writer that has just opened. It saves the listing if it continues the known list.
-        """
-        async with self._refreshing:
-            self._refreshed = ()
-            await self._update(recovered if only_appended(self.ledger_segments, recovered) else None)
-            self._refreshed = self.ledger_segments
-
-    async def _update(self, watched: Sequence[SegmentMetadata] | None = None) -> None:
-        """Update the partition's segments and offset range from the list `watched`, or from the store if it is None."""
-        history = (await self.load_stream()).history
-        before, end = (self.loaded, self.start, self.segments[-2:]), self.end
-        own = await history.store.listed(NEWEST) if watched is None else watched
-        ends, self._ends = self._ends, ()
-        if watched is None or not only_appended(self.ledger_segments, own) or not (found := _continued(ends, own)):
-            found = ends = await history.ends(own)
-        segments = with_offsets(found)
-        if has_gap(segments) and _lacks_records(segments, self.segments, end):  # they may be in the gap
-            segments = with_offsets(await history.segments())
-        if not self.lost_records and _lacks_records(segments, self.segments, end):
-            if watched is not None:  # it may be older than `end`
-                await self._update()
-                return
-            self.lost_records = True
-            self._on_change()
-        changed = not self.loaded or segments[-1:] != self.segments[-1:]
-        if changed and any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
-            await self._epoch.synchronise()
-        first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
-        if first is None or first != self._first:
-            self.start, self._first = max(self.start, await start_offset(history, segments)), first
-        last = segments[-1] if segments else None
-        native = last is not None and not last.completed and not last.status & PRODUCER_STATE
-        if native or self._codec_read_at != -1:
-            await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
-        self._sizes.changes += own != self.ledger_segments or segments[:1] != self.segments[:1]
-        self.segments, self.ledger_segments, self.compacted_end = segments, own, _compacted_end(segments)
-        self.end, self._ends = max(self.end, 0 if last is None else last.sequence_id + last.records), ends
-        await self._tail(last if native else None)
-        self.loaded = True
-        if before != (True, self.start, segments[-2:]):
-            self._on_change()
-
-    async def position_at(self, offset: int) -> DLSN:
-        """Convert an offset in the log's range to a position."""
-        await self._include(offset)
-        segments = self.segments if self._gap_at(offset) is None else await self.stream.history.segments()
-        return await position_of(self.stream.history, with_offsets(segments), offset)
-
-    async def _include(self, offset: int) -> None:
-        """Add the segment with this offset to `segments` if that omits it, with more of its successors each time."""
-        if self._gap_at(offset) is None:
-            return
-        async with self._refreshing:
-            if (index := self._gap_at(offset)) is None:
-                return
-            segments = self.segments
-            found = with_offsets(await self.stream.history.at_sequence_id(offset, ahead=len(segments)))
-            after, before = segments[index - 1].last_number, segments[index].number
-            between = [each for each in found if after < each.number and each.last_number < before]
-            self.segments = [*segments[:index], *between, *segments[index:]]
-
-    def _gap_at(self, offset: int) -> int | None:
-        """Return the index in `segments` at which the segment with this offset is omitted, or None if it is not."""
-        index = bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)
-        if not 0 < index < len(self.segments):
-            return None
-        before, after = self.segments[index - 1 : index + 1]
-        return index if offset >= before.sequence_id + before.records and has_gap([before, after]) else None
-
-    async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
-        """Reload whether the stream's records have keys. Reads once per segment, as changes apply only to new ones."""
-        if segments and segments[-1].ledger_id != self._codec_read_at:
-            keyed = await self.stream.history.keyed()
-            await self.stream.segments.check_identity()  # a renamed or deleted stream has taken its settings with it
-            self._keyed, self._codec_read_at = keyed, segments[-1].ledger_id
-
-    def advance(self, end: int, last: DLSN) -> None:
-        """Advance the high watermark to `end`. `last` is a position in the entry with the newest record."""
-        if end > self.end:
-            self.end, self._last_entry = end, (last.segment, last.entry)
-            self._on_change()
-
-    async def _tail(self, segment: SegmentMetadata | None) -> None:
-        if self._tailing is not None and (segment is None or segment.ledger_id != self._tailing[0]):
-            await self._stop_tailing()
-        if segment is None:
-            return
-        if self._tailing is None and not self._closed:
-            tasks = TaskScope(self._context.runtime, f"tail of {self.name}")
-            self._tailing = segment.ledger_id, tasks
-            tasks.spawn(repeat(f"tailing {self.name}", partial(self._poll, segment), 1.0), name="poll")
-            tasks.spawn(self.stream.abandoned().follow(), name="abandoned")
-        with suppress(NoSuchEntryError, NoSuchLedgerError):
-            self._advance_to_entry(segment, await (await self._open(segment)).read_last_entry())
-
-    async def _poll(self, segment: SegmentMetadata) -> None:
-        async with await self.stream.segments.open(segment) as ledger:
-            entries = ledger.tail(max(ledger.last_add_confirmed, 0))
-            async with aclosing(entries):
-                async for entry in entries:
-                    if entry.entry_id == ledger.last_add_confirmed:
-                        self._advance_to_entry(segment, entry)
-        await asyncio.Event().wait()  # the ledger is closed; `refresh` ends this task when the segment is completed
-
-    def _advance_to_entry(self, segment: SegmentMetadata, entry: LedgerEntry) -> None:
-        self.advance(_offset_after(segment, entry), DLSN(segment.number, entry.entry_id, 0))
-
-    async def _stop_tailing(self) -> None:
-        tailing, self._tailing = self._tailing, None
-        if tailing is not None:
-            await tailing[1].close()
-
-    async def is_beyond_hidden_records(self, offset: int) -> bool:
-        """Return whether an offset is past the log's end, even counting records beyond the last add confirmed."""
-        await self.refresh()
-        if not self.segments or self.segments[-1].completed or offset <= self.end:
-            return offset > self.end
-        segment, newest = self.segments[-1], self.ledger_segments[-1]
-        if newest.number > segment.number and await self._reaches(newest, newest.sequence_id + 1):
-            return False  # records after an unfinished roll, as a restore leaves them, get their offsets by recovery
-        return not await self._reaches(segment, offset)
-
-    async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
-        """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
-        return (end := await self._unconfirmed_end(segment, offset)) is not None and offset <= end
-
-    async def end_with_hidden_records(self) -> int:
-        """Return the log's end, counting records beyond the last add confirmed. Another leader may have served them."""
-        if not self.segments or self.segments[-1].completed:
-            return self.end
-        return max(await self._unconfirmed_end(self.segments[-1], self.end + MAX_HIDDEN_RECORDS) or 0, self.end)
-
-    async def _unconfirmed_end(self, segment: SegmentMetadata, enough: int) -> int | None:
-        """Return the offset after an open segment's records above the high watermark, or None without any. Stops
-        reading at the offset `enough`."""
-        number, entry = self._last_entry
-        ledger, entry, end = await self._open(segment), entry if number == segment.number else -1, None
-        with suppress(NoSuchEntryError, NoSuchLedgerError):
-            while end is None or end < enough:
-                last = (await ledger.batch_read_unconfirmed(entry + 1, max_count=MAX_READ_ENTRIES))[-1]
-                entry, end = last.entry_id, _offset_after(segment, last)
-        return end
-
-    # --- reading ---
+        await super().close()
 
     async def read(self, offset: int, options: ReadOptions) -> tuple[list[bytes], int]:
         """Read from `offset`, which must be below the high watermark. Return Kafka batches and the next offset to read.
@@ -376,7 +54,7 @@ class Log:
         records. It is empty if no record follows `offset`; see `cover_gap`. Raises the errors of a stream reader.
         """
         found: list[bytes] = []
-        size, deadline = 0, self._context.runtime.now() + FILL_SECONDS
+        size, deadline = 0, self._now() + FILL_SECONDS
         while True:
             try:
                 batches = await self._read_next(offset, options._replace(max_bytes=options.max_bytes - size))
@@ -389,8 +67,8 @@ class Log:
                 break
             found += more
             offset, size = batches.offset, size + batches.size
-            has_room = size <= options.max_bytes // 2 and self._context.runtime.now() < deadline
-            if offset >= self.end or (found and not await self._continues_at(offset, has_room)):
+            has_room = size <= options.max_bytes // 2 and self._now() < deadline
+            if offset >= self.end or (found and not await self.continues_at(offset, has_room)):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
         if found:
@@ -403,183 +81,28 @@ class Log:
         It holds the record before the gap, which clients skip as they do in any batch that starts too early. A batch
         without records makes kafka-go go back to offset 1, so it serves only if there is no record to repeat.
         """
-        if self._last_record is None or self._last_record[0] is not self.segments:
-            segments, last = self.segments, -1
-            with suppress(StreamEmptyError):
-                last = (await last_record(self.stream.history)).sequence_id
-            self._last_record = segments, last
-        if (last := self._last_record[1]) >= offset:
+        if (last := await self.last_offset()) >= offset:
             return []  # it has just been appended
         if last < self.start:
-            segment = await self._segment_with(end - 1)
-            return [empty_batch(offset, end, min(epoch_of(segment.ledger_id), self._epoch.value))]
+            return [empty_batch(offset, end, await self.epoch_at(end - 1))]
         batches = await self._read_next(last, options._replace(max_bytes=1))
         return [extend_batch(batch, end) for batch in batches.finish()[-1:]]
 
-    async def _continues_at(self, offset: int, has_room: bool) -> bool:
-        """Return whether a read should go on because a completed segment starts at `offset`. One without records needs
-        no room in the response."""
-        with suppress(BookKeeperError):  # the next read reports it
-            await self._include(offset)
-        index = bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)
-        if not index or (segment := self.segments[index - 1]).sequence_id != offset or not segment.completed:
-            return False
-        return has_room or not segment.stored_records
-
     async def _read_next(self, offset: int, options: ReadOptions) -> BatchCollector:
-        """Read from the segment that holds `offset`, following it to a new ledger if compaction has replaced it."""
-        segment = await self._segment_with(offset)
-        while True:
-            if offset < self.start:  # truncated records must not pass for a gap
-                raise StreamStateError(f"offset {offset} was deleted while it was being read")
-            try:
-                return await self._read_segment(segment, offset, options)
-            except BKError:
-                if (newer := await self.stream.history.replacement(segment)) is None:
-                    raise
-                await self.refresh()
-                segment = newer
+        return await self.convert(offset, partial(BatchCollector, options=options), self._add_entries)
 
-    async def _read_segment(self, segment: SegmentMetadata, offset: int, options: ReadOptions) -> BatchCollector:
-        epoch = min(epoch_of(segment.ledger_id), self._epoch.value)
-        batches = BatchCollector(segment, offset, epoch, self._keyed, options)
-        archive = self._archives.take(segment.ledger_id, offset)
-        if segment.survivors is not None and not segment.stored_records:
-            batches.skip_rest()
-        elif archive is None:
-            try:
-                await self._read_ledger(segment, batches)
-            except BKError as error:
-                if batches.offset == offset:
-                    position = offset - segment.sequence_id + 1
-                    archive = _Archive(await self.stream.history.seek_archived(segment, position, error))
-        if archive is not None:
-            await self._read_archive(archive, segment, batches)
-        if batches.offset == offset:
-            raise StreamStateError(f"segment {segment.number} lacks offset {offset}; run `bookkeeper stream verify`")
-        return batches
-
-    async def _segment_with(self, offset: int) -> SegmentMetadata:
-        for refreshed in (False, True):
-            if refreshed:
-                await self.refresh()
-            await self._load_codec(self.segments)  # first: an open segment may be completed during an await
-            await self._include(offset)
-            if (index := bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)) > 0:
-                segment = self.segments[index - 1]
-                if segment.completed and offset < segment.sequence_id + segment.records:
-                    return segment
-                if not segment.completed and segment.number == self._last_entry[0]:
-                    return segment
-        raise StreamStateError(f"no segment holds offset {offset}; run `bookkeeper stream verify`")
-
-    async def _read_ledger(self, segment: SegmentMetadata, batches: BatchCollector) -> None:
-        last = self._last_entry[1]  # it belongs to `segment` only until an await
-        if segment.survivors is not None:
-            last = segment.survivors.blocks - 1
-        elif segment.completed:
-            last = (await self._open(segment)).last_add_confirmed
-        ledger_id, max_bytes = segment.stored_ledger_id, batches.options.max_bytes
-        assert ledger_id is not None
-        entry, sequential = await self._find_entry(segment, ledger_id, batches.offset)
-
-        async def read(first: int, size: int) -> list[EntrySpan]:
-            ledger, count = await self._open(segment), min(last - first + 1, MAX_READ_ENTRIES)
-            return await read_spans(ledger, first, count, max(size, 1))
-
-        while entry <= last and not batches.full and batches.size <= (max_bytes // 2 if sequential else 0):
-            size = int((max_bytes - batches.size) * self._ahead.stored_share)
-            entries = await self._ahead.take((ledger_id, entry)) or await read(entry, size)
+    async def _add_entries(self, batches: BatchCollector, stored: StoredEntries) -> bool:
+        ahead, ledger_id, max_bytes = self._ahead, stored.ledger_id, batches.options.max_bytes
+        entry, sequential = ahead.find_end(ledger_id, batches.offset) or (await stored.find(batches.offset), False)
+        while entry < stored.end and not batches.full and batches.size <= (max_bytes // 2 if sequential else 0):
+            size = int((max_bytes - batches.size) * ahead.stored_share)
+            entries = await ahead.take((ledger_id, entry)) or await stored.read(entry, size)
             after, used = entry + len(entries), batches.add_entries(entries)
-            entry, self._ahead.stored_share = entry + used, batches.stored_share
-            self._ahead.keep((ledger_id, entry), entries[used:])
-            if sequential and after <= last:
+            entry, ahead.stored_share = entry + used, batches.stored_share
+            ahead.keep((ledger_id, entry), entries[used:])
+            if sequential and after < stored.end:
                 largest = max(each.end - each.start for each in entries)  # a read returns at least one entry
-                size = max(self._ahead.read_size(max_bytes), largest)
-                self._ahead.start((ledger_id, after), size, partial(read, after, size))
-        if entry > last and segment.survivors is not None:
-            batches.skip_rest()
-        self._ahead.note_end(ledger_id, batches.offset, entry)
-
-    async def _find_entry(self, segment: SegmentMetadata, ledger_id: int, offset: int) -> tuple[int, bool]:
-        """Return the id of the entry to read for an offset, and whether this read continues a recent one."""
-        if (found := self._ahead.find_end(ledger_id, offset)) is not None:
-            return found
-        history, position = self.stream.history, offset - segment.sequence_id + 1
-        if position == 1:
-            return 0, False
-        if segment.survivors is not None:
-            return await history.find_block(segment, position), False
-        return (await history.find_record(segment, position)).entry, False
-
-    async def _open(self, segment: SegmentMetadata) -> LedgerReader:
-        if self._ledger is not None and self._ledger[0] == segment:
-            return self._ledger[1]
-        ledger = await self.stream.segments.open(segment)
-        await self._cache_reader((segment, ledger))
-        if self._closed:
-            await self._cache_reader(None)
-        return ledger
-
-    async def _cache_reader(self, ledger: tuple[SegmentMetadata, LedgerReader] | None) -> None:
-        """Replace the cached ledger reader and close the old one, which does not affect its reads in flight."""
-        old, self._ledger = self._ledger, ledger
-        if old is not None:
-            await old[1].close()
-
-    async def _read_archive(self, cursor: _Archive, segment: SegmentMetadata, batches: BatchCollector) -> None:
-        try:
-            if cursor.unfinished is not None:
-                batches.add_records(cursor.unfinished)
-            while not batches.full and (entry := await anext(cursor.entries, None)) is not None:
-                cursor.unfinished = entry[1]
-                batches.add_records(cursor.unfinished)
-        except BaseException:
-            await cursor.entries.aclose()
-            raise
-        if batches.offset < segment.sequence_id + segment.records:
-            await self._archives.put(segment.ledger_id, batches.offset, cursor)
-        else:
-            await cursor.entries.aclose()
-
-
-def _continued(ends: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
-    """Return the completed segments of an earlier list, followed by the later ones of `newest`.
-
-    The result is empty from the second new segment on. That keeps the list short, and bounds the delay of a truncation
-    of offloaded segments, which no listing shows.
-    """
-    if not (ends and newest) or newest[-1].number > ends[-1].last_number + 1:
-        return []
-    completed = [each for each in ends if each.completed]
-    return [*completed, *(each for each in newest if not completed or each.number > completed[-1].last_number)]
-
-
-def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether a stream has lost records below offset `end` since it had the segment list `earlier`."""
-    if not segments:
-        return end > 0
-    if segments[-1].completed and segments[-1].sequence_id + segments[-1].records < end:
-        return True
-    return any(
-        not old.completed
-        and segments[0].sequence_id <= old.sequence_id < end  # retention may have deleted an older one
-        and not any(each.holds(old) for each in reversed(segments))
-        for old in earlier[-2:]
-    )
-
-
-def _compacted_end(segments: Sequence[SegmentMetadata]) -> int:
-    """Return the offset after the newest segment that was rewritten, or that may have been because it is omitted."""
-    following: list[SegmentMetadata] = []
-    for segment in reversed(segments):
-        if has_gap([segment, *following]):
-            return following[0].sequence_id
-        if segment.survivors is not None:
-            return segment.sequence_id + segment.records
-        following = [segment]
-    return 0
-
-
-def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:
-    return segment.sequence_id + decode_stored(segment, entry).positions[-1]
+                size = max(ahead.read_size(max_bytes), largest)
+                ahead.start((ledger_id, after), size, partial(stored.read, after, size))
+        ahead.note_end(ledger_id, batches.offset, entry)
+        return entry >= stored.end

@@ -24,7 +24,6 @@ from ...runtime import Runtime, TaskScope
 from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
-from ...streams.reading.seek import find_offset_at_latest_time, find_offset_at_time
 from ...streams.topics.partition_writer import PartitionWriter
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ...streams.topics.topic import State as TopicState
@@ -357,11 +356,7 @@ class Partition:
         await self.ready()
         flushed = 0 if self.appender is None else await self.appender.writer.flush()
         await self.log.refresh()
-        history, segments = self.log.stream.history, self.log.segments
-        if time_ms is not None:
-            return await find_offset_at_time(history, segments, time_ms)
-        last_txid = max([flushed, *(each.last_txid for each in segments[-2:])])
-        return await find_offset_at_latest_time(history, segments, last_txid)
+        return await (self.log.find_latest_time(flushed) if time_ms is None else self.log.find_time(time_ms))
 
     async def size(self) -> int:
         """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""

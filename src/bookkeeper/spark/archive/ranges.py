@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from ...streams.formats.visibility import ALL_VISIBLE, Visibility
 from ...streams.retention.offloaded import Offloaded
 
 
@@ -33,13 +34,18 @@ class ArchivedRange:
     """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
     stream: str = ""
     """The stream's current name. The file has the name at the time of the offload."""
+    visibility: Visibility = ALL_VISIBLE
 
     @classmethod
-    def of(cls, stream: str, copy: Offloaded, first: int, last: int, slot: int, stop: int | None) -> ArchivedRange:
+    def of(
+        cls, stream: str, visibility: Visibility, copy: Offloaded, first: int, last: int, slot: int, stop: int | None
+    ) -> ArchivedRange:
         """Describe a read of the entries `first` to `last` of an offloaded segment. It starts at record number `slot`
         of the first entry, and ends before record number `stop` of the last entry, if given."""
         size, tag = copy.bytes * (last - first + 1) // copy.entries, copy.segment.tag
-        return cls(copy.uri, copy.rows, first, last, slot, stop, size, copy.sums, tag=tag, stream=stream)
+        return cls(
+            copy.uri, copy.rows, first, last, slot, stop, size, copy.sums, tag=tag, stream=stream, visibility=visibility
+        )
 
     def parts(self, wanted: int) -> list[ArchivedRange]:
         """Split the range into parts of about `wanted` bytes."""

@@ -21,6 +21,7 @@ import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from ...streams.rows.types import leaves
+from ...streams.stream import Stream
 from ...streams.topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import join, location_of, make_directory, open_files, publish, sync_file
@@ -99,12 +100,13 @@ class StreamExport:
                 )
 
     def lost(self, missing: int, expected: int, first: int) -> int:
-        """Return how many of the `missing` records of an export were lost rather than removed by compaction. `expected`
+        """Return how many of the `missing` records of an export were lost rather than removed or hidden. `expected`
         is the sequence id at which the export should start, and `first` is the one at which it does."""
         reads = self._reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             segments = here.run(here.client.info(self.stream)).segments
-            if all(each.stored_records == each.records for each in segments):
+            visibility = here.run(here.run(Stream.load(here.client.context, self.stream)).history.visibility())
+            if not visibility.bounds and all(each.stored_records == each.records for each in segments):
                 return missing
             return max(min(here.run(stream_offsets(here.client, self.stream)).start, first) - expected, 0)
 

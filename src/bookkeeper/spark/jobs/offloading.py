@@ -324,9 +324,7 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
     namespace, segment, tally = here.client, unit.segment, ReadStats()
     reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
-    part = SegmentSlice(
-        unit.stream, segment.number, segment.enveloped, segment.first_txid, segment.sequence_id, first, keyed=unit.keyed
-    )
+    part = SegmentSlice(unit.stream, segment, first, keyed=unit.keyed)  # with hidden records, which readers omit
     columns = (*COLUMNS, RAW_PAYLOAD) if unit.keyed else COLUMNS
     maker = RecordBatches(replace(job.options, columns=columns, txid_as_timestamp=True), {segment.ledger_id: part})
     files, path = open_files(unit.uri)

@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 
 from ...streams.archive.parquet import open_copy, row_groups
 from ...streams.dlsn import DLSN
+from ...streams.formats.columns import shown
 from ..archive.ranges import ArchivedRange
 from ..files import setting
 from .records import TYPES
@@ -64,6 +65,8 @@ class ArchiveReader:
         wanted = {"entry_id": None, "slot": None}
         if piece.first_txid is not None or piece.stop_txid is not None:
             wanted["txid"] = None
+        if piece.visibility.bounds:
+            wanted["sequence_id"] = None
         for name in self._columns:
             wanted.update(dict.fromkeys(_COMPUTED[name][0] if name in _COMPUTED else (self._renamed.get(name, name),)))
         return list(wanted)
@@ -87,6 +90,8 @@ def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:
     for txid, compare in (piece.first_txid, pc.greater_equal), (piece.stop_txid, pc.less):
         if txid is not None:
             begun = pc.and_(begun, compare(batch.column("txid"), txid))
+    if piece.visibility.bounds:
+        begun = pc.and_(begun, pa.array(shown(piece.visibility, batch.column("sequence_id").to_numpy())))
     if piece.stop_slot is None:
         return pc.and_(begun, pc.less_equal(entry, piece.last))
     ended = pc.and_(pc.equal(entry, piece.last), pc.less(slot, piece.stop_slot))

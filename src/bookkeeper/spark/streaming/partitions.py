@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import InputPartition
 
+from ...streams.formats.visibility import ALL_VISIBLE, Visibility
+
 if TYPE_CHECKING:
     from ... import StreamSchema
     from ...streams.formats.segment import SegmentMetadata
@@ -22,23 +24,15 @@ class SegmentSlice:
     """The part of a segment that a task reads, with the metadata needed to decode it."""
 
     stream: str
-    number: int
-    enveloped: bool
-    first_txid: int
-    sequence_id: int
-    """The sequence id of the segment's first record."""
+    segment: SegmentMetadata
+    """Its version at the time of planning, with its first sequence id."""
     first: tuple[int, int]
     """The entry and slot of the first record to read."""
     stop: tuple[int, int] | None = None
     """The entry and slot of the first record to omit, if the slice ends within an entry."""
     keyed: bool = False
     """Whether the stream's codec is kv1, which gives records a key, headers and an event time."""
-    tag: int | None = None
-    """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
-    original_ledger: int | None = None
-    """For a segment that compaction has rewritten: the id of its first ledger, which identifies it."""
-    planned: SegmentMetadata | None = None
-    """For such a segment: its version at the time of planning."""
+    visibility: Visibility = ALL_VISIBLE
 
 
 @dataclass(frozen=True)

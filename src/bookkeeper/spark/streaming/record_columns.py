@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from ... import KeyedRecord
 from ...streams.formats import buffers
-from ...streams.formats.columns import KeyedColumns, RecordColumns, split_keyed
+from ...streams.formats.columns import KeyedColumns, RecordColumns, shown, split_keyed
+from ...streams.formats.keyed import decode_keyed
 from .partitions import SegmentSlice
 from .subscription import topic_partition
 
@@ -36,36 +36,36 @@ class Columns:
     def __init__(
         self,
         records: RecordColumns,
-        segment: SegmentSlice,
-        ledger: int,
+        part: SegmentSlice,
         txid_as_timestamp: bool,
         *,
         subscribed: bool = False,
     ) -> None:
-        self._topic, self._partition = topic_partition(segment.stream) if subscribed else (segment.stream, 0)
-        wanted = _from(records, *segment.first)
-        if segment.stop is not None:
-            wanted &= ~_from(records, *segment.stop)
+        self._topic, self._partition = topic_partition(part.stream) if subscribed else (part.stream, 0)
+        wanted = _from(records, *part.first)
+        if part.stop is not None:
+            wanted &= ~_from(records, *part.stop)
+        if part.visibility.bounds:
+            wanted &= shown(part.visibility, records.positions + (part.segment.sequence_id - 1))
         self._records = records.where(wanted)
-        self._segment = segment
-        self._ledger = ledger if segment.original_ledger is None else segment.original_ledger
+        self._part, self._segment = part, part.segment
         self._txid_as_timestamp = txid_as_timestamp
         self.rows = len(self._records.slots)
 
     def column(self, name: str, kind: pa.DataType) -> pa.Array:
-        """Build one column of the records, such as `payload` or `txid`, as an array. Raises `CorruptEntryError`."""
-        records, segment = self._records, self._segment
+        """Build one column of the records, such as `payload` or `txid`, as an array."""
+        records, part, segment = self._records, self._part, self._segment
         match name:
             case "payload" | "value":
-                return self._keyed.values if segment.keyed else records.payloads.array()
+                return self._keyed.values if part.keyed else records.payloads.array()
             case "key":
-                return self._keyed.keys if segment.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.keys if part.keyed else pa.nulls(self.rows, kind)
             case "headers":
-                return self._keyed.headers if segment.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.headers if part.keyed else pa.nulls(self.rows, kind)
             case "raw_payload":
                 return pa.array(list(map(_unless_restorable, records.payloads.array().to_pylist())), kind)
             case "stream" | "topic":
-                text = segment.stream if name == "stream" else self._topic
+                text = part.stream if name == "stream" else self._topic
                 return buffers.equal_parts(text.encode() * self.rows, self.rows).view(kind)
             case "dlsn":
                 return self._dlsns().view(kind)
@@ -85,14 +85,14 @@ class Columns:
 
     @cached_property
     def _written(self) -> _Written:
-        part, entries = self._segment, self._records.entries
-        if part.planned is None or part.planned.merged is None:
-            numbers, ledgers = (np.full(self.rows, each, np.int64) for each in (part.number, self._ledger))
+        segment, entries = self._segment, self._records.entries
+        if segment.merged is None:
+            numbers, ledgers = (np.full(self.rows, each, np.int64) for each in (segment.number, segment.ledger_id))
             return _Written(numbers, ledgers, entries)
-        members = part.planned.members
+        members = segment.members
         starts = np.array(members.entries, np.int64)
         index = np.searchsorted(starts, entries, "right") - 1
-        return _Written(index + part.number, np.array(members.ledger_ids, np.int64)[index], entries - starts[index])
+        return _Written(index + segment.number, np.array(members.ledger_ids, np.int64)[index], entries - starts[index])
 
     @cached_property
     def _keyed(self) -> KeyedColumns:
@@ -105,7 +105,7 @@ class Columns:
 
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
         millis = self._txids() if by_txid else np.full(self.rows, -1, np.int64)
-        if self._segment.keyed:
+        if self._part.keyed:
             own = self._keyed.times
             millis = np.where(buffers.validity(own), buffers.unwrap(own, np.int64), millis)
         return buffers.wrap(millis * 1000, kind, (millis >= 0) & (millis <= LATEST_MS))
@@ -116,11 +116,11 @@ class Columns:
         positions["entry"], positions["slot"] = self._written.entry_id, self._records.slots
         text = np.frombuffer(bytearray(base64.b64encode(positions.tobytes())), np.uint8)
         text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
-        plain, part = buffers.equal_parts(text, self.rows), self._segment
-        if part.tag is None:
+        plain, segment = buffers.equal_parts(text, self.rows), self._segment
+        if segment.tag is None:
             return plain
-        if part.planned is None or part.planned.merged is None:
-            return buffers.join([plain, b"@%d" % part.tag], self.rows)
+        if segment.merged is None:
+            return buffers.join([plain, b"@%d" % segment.tag], self.rows)
         tags = buffers.wrap(self._written.ledger_id).cast(pa.string()).view(pa.binary())
         return buffers.join([plain, b"@", tags], self.rows)
 
@@ -132,5 +132,5 @@ def _from(records: RecordColumns, entry: int, slot: int) -> buffers.Mask:
 
 def _unless_restorable(payload: bytes) -> bytes | None:
     """Return a keyed record's original bytes for offloading, or None if they can be rebuilt from its decoded fields."""
-    record = KeyedRecord.decode(payload)
+    record = decode_keyed(payload)
     return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

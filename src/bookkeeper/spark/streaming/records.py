@@ -115,19 +115,20 @@ class RecordBatches:
                     entries, size = [], 0
 
     def _decode(self, ledger: int, first: int, entries: Sequence[memoryview]) -> pa.RecordBatch:
-        segment = self._slices[ledger]
+        part = self._slices[ledger]
+        segment = part.segment
         try:
-            if segment.original_ledger is None:
+            if segment.survivors is None:
                 records = decode_columns(entries, first, enveloped=segment.enveloped)
             else:
                 records = decode_block_columns(entries)
                 self.reached = int(records.entries[-1]), int(records.slots[-1]) + 1
-            columns = Columns(records, segment, ledger, self._txid_as_timestamp, subscribed=self._topics)
+            columns = Columns(records, part, self._txid_as_timestamp, subscribed=self._topics)
             arrays = [columns.column(name, TYPES[name][1]) for name in self._columns]
         except CorruptEntryError as error:
             if len(entries) > 1:
                 for entry, data in enumerate(entries, first):  # find the damaged one
                     self._decode(ledger, entry, [data])
-            where = f"stream {segment.stream}, segment {segment.number}, ledger {ledger}, entry {first}"
+            where = f"stream {part.stream}, segment {segment.number}, ledger {ledger}, entry {first}"
             raise CorruptEntryError(f"{where}: {error}", error.offset) from error
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema)

@@ -79,9 +79,9 @@ async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> lis
     for each in stream.layout.between(start, end):
         if isinstance(each.extent.source, Snapshot | Survivors):
             try:
-                before = await history.stored_before(each.extent.segment, start)
+                before = await history.cursor(each.extent.segment).stored_before(start)
                 parts.append(
-                    _Unread(each, max(await history.stored_before(each.extent.segment, end) - before, 0), before)
+                    _Unread(each, max(await history.cursor(each.extent.segment).stored_before(end) - before, 0), before)
                 )
                 continue
             except BookKeeperError as error:  # the tasks retry, and decide whether data is lost
@@ -97,7 +97,7 @@ async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -
         return layout.position(*segment.position(unread.first, unread.first_slot))
     if part.before is not None:
         try:
-            return layout.position(*await stream.history.find_stored(segment, part.before + records))
+            return layout.position(*await stream.history.cursor(segment).find_stored(part.before + records))
         except BookKeeperError as error:
             log.warning("%s: cannot find the end of the batch, so it is estimated: %s", name, error)
     entries, slot = divmod(unread.first_slot + records, math.ceil(unread.extent.entry_records))

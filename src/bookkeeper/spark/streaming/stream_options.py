@@ -98,6 +98,8 @@ class StreamOptions:
     patience: MinBatch
     min_poll: float
     txid_as_timestamp: bool
+    timestamp_mode: str | None
+    """The option `timestampMode`; None if it is not given, which means `filter`."""
     read_from: str
     source_id: str | None
     where: Conditions
@@ -140,6 +142,7 @@ class StreamOptions:
             patience=_minimum_batch(given),
             min_poll=given["minPollInterval"],
             txid_as_timestamp=given["txidAsTimestamp"],
+            timestamp_mode=given["timestampMode"],
             read_from=given["readFrom"],
             source_id=_source_id(given, kind),
             where=Conditions.parse(given["where"], typed=typed) if kind == STREAMS and "where" in given else EVERY,

@@ -10,15 +10,16 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress, groupby
 
-from ... import EARLIEST, Namespace, Record, SequenceId
+from ... import EARLIEST, Namespace, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.formats.first_entry import verifiable
+from ...streams.formats.kinds import record_time
 from ...streams.formats.segment import SegmentMetadata, Survivors
 from ...streams.reading.history import END, History
 from ...streams.reading.ranges import SegmentRange, Snapshot
-from ...streams.reading.seek import RangePlanner, find_time
+from ...streams.reading.seek import RangePlanner
 from ...streams.stream import Stream
 from ...streams.topics.catalog import Topics
 from ..archive.ranges import ArchivedRange, pack_archived
@@ -135,14 +136,14 @@ class StreamPlanner(Planner):
         if not isinstance(start, AtTxid):
             return end
         by_time = wanted.by_time and await stream.history.keyed()
-        if by_time and bounds is not None:
+        as_kafka = self._options.timestamp_mode == "kafka"
+        if by_time and bounds is not None and not as_kafka:
             bounds.times[name] = start.txid
             return end if bounds.upper else (await self._load_near(name, EARLIEST)).layout.earliest
         await (stream.load_all() if by_time else stream.load_txid(start.txid))
         layout, copy = stream.layout, stream.file_to_search(start.txid)
         if by_time:
-            match = await find_time(stream.history, layout.segments, start.txid, _timestamp)
-            found = end if match is None else match[0].position
+            found = await stream.find_time(start.txid, record_time if as_kafka else _timestamp) or end
         elif bounds is not None and copy is not None and copy.uri.startswith(("s3://", "s3a://")):
             bounds.txids[copy.uri] = start.txid
             found = DLSN(copy.segment.number, copy.entries if bounds.upper else 0, 0)
@@ -262,6 +263,11 @@ class StreamPlanner(Planner):
             name: ALL.within(first.times.get(name, ALL.least), stop.times.get(name, ALL.greatest + 1) - 1)
             for name in first.times.keys() | stop.times.keys()
         }
+        if times and self._options.topics is not None and self._options.timestamp_mode is None:
+            log.warning(
+                "this read omits rows whose timestamp is outside its bounds, such as late records; set "
+                "timestampMode=kafka to read what Kafka's connector reads, or timestampMode=filter to confirm"
+            )
         return [replace(each, archived=tuple(map(bounded, each.archived)), times=times) for each in partitions]
 
     def _is_loaded(self, name: str, start: DLSN, end: DLSN) -> bool:
@@ -291,23 +297,27 @@ class StreamPlanner(Planner):
         pieces: list[EntryRange | tuple[SegmentSlice, float]] = []
         archived, slices, entry_records = [], {}, {}
         for name, of_stream in ranges.items():
-            keyed = await self._streams[name].history.keyed()
+            history = self._streams[name].history
+            keyed, visibility = await history.keyed(), await history.visibility()
             for each in of_stream:
                 segment, source = each.extent.segment, each.extent.source
                 if source is None or not options.where.may_hold(
                     segment, keyed=keyed, by_txid=options.txid_as_timestamp
                 ):
                     continue
+                stop = None if each.stop_slot is None else (each.last, each.stop_slot)
+                part = SegmentSlice(
+                    name, segment, (each.first, each.first_slot), stop, keyed, visibility.within(segment)
+                )
                 if isinstance(source, Snapshot):
                     pieces += cut(source, ALL.within(each.first, each.last))
-                    slices[segment.ledger_id] = _slice(name, each, keyed)
+                    slices[segment.ledger_id] = part
                     entry_records[segment.ledger_id] = each.extent.entry_records
                 elif isinstance(source, Survivors):
-                    part = replace(_slice(name, each, keyed), planned=segment)
-                    part = replace(part, stop=part.stop or (each.last + 1, 0), original_ledger=segment.ledger_id)
+                    part = replace(part, stop=stop or (each.last + 1, 0))
                     pieces += [(part, each.entries * each.extent.entry_bytes)] if source.records else []
                 else:
-                    archived.append(ArchivedRange.of(name, source, *each[1:]))
+                    archived.append(ArchivedRange.of(name, part.visibility, source, *each[1:]))
         return self._pack(archived, pieces, slices, entry_records, len(ranges))
 
     def _pack(
@@ -339,12 +349,6 @@ class StreamPlanner(Planner):
         return found
 
 
-def _slice(stream: str, part: SegmentRange, keyed: bool) -> SegmentSlice:
-    of, first = part.extent.segment, (part.first, part.first_slot)
-    stop = None if part.stop_slot is None else (part.last, part.stop_slot)
-    return SegmentSlice(stream, of.number, of.enveloped, of.first_txid, of.sequence_id, first, stop, keyed, of.tag)
-
-
-def _timestamp(record: Record) -> int:
+def _timestamp(own: int | None, txid: int) -> int:
     """Return the value of a record's `timestamp` column, in milliseconds."""
-    return record.txid if (own := record.timestamp) is None else own
+    return txid if own is None else own

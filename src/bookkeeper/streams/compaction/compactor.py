@@ -385,5 +385,5 @@ class Compactor:
         else:
             entries = segment.survivors.entries
         ledger_id, first = NO_LEDGER if writer.ledger is None else writer.ledger.id, segment.first
-        truncated = await self._history.records_before(segment, first)
+        truncated = await self._history.cursor(segment).records_before(first)
         return Survivors(ledger_id, writer.blocks, writer.records, entries, *segment.address(first), truncated)

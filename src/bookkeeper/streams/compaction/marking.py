@@ -81,7 +81,7 @@ class Superseded:
                 async for block in blocks:
                     bit = self._starts.get(segment.number, self._end) + block.before
                     first = first if keys else bit
-                    keys += self._add(block.records.payloads, bit)
+                    keys += self._add(await self._source.visible_payloads(segment, block), bit)
                     self.tombstones[segment.number] += sum(map(is_tombstone, block.records.payloads))
                     if keys and keys * KEY_BYTES >= memory:
                         await self._end_pass(first, keys)

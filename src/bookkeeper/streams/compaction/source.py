@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from ...client.entry import LedgerEntry
 from ...errors import BKError, StreamStateError
 from ..formats.blocks import Block, decode_block
 from ..formats.codec import CODEC_BITS, Compression
+from ..formats.decoding import decode_stored
 from ..formats.entry import HEADER, encode_entry, producer_codec
-from ..formats.producers import MARKER, SNAPSHOT
-from ..formats.records import CONTROL, encode_record
+from ..formats.records import encode_record
 from ..formats.segment import SegmentMetadata
+from ..producer_state import state_records
 from ..reading.compacted import Blocks
 from ..reading.history import History
-from ..reading.search import decode_stored
+from ..reading.original import known_end
 
 STEP_RECORDS = 256
 STEP_BYTES = 64 << 10
@@ -37,7 +38,6 @@ class Source:
         self._compression = Compression.NONE
         self._producer_codec = 0
         self._history = history
-        self._store = history.store
         self._pause = pause
         self._paused_at = 0
         self._records = 0
@@ -57,8 +57,8 @@ class Source:
             return
         first, kept = segment.address(segment.first), segment.survivors
         expected = 0 if kept or not first[0] else None
-        async with await self._store.open(segment) as ledger:
-            bounds = (first[0], ledger.last_add_confirmed) if kept is None else (0, kept.blocks - 1)
+        async with await self._history.cursor(segment).open() as ledger:
+            bounds = first[0] if kept is None else 0, known_end(ledger, segment) - 1
             if not ledger.closed or (bounds[0] > bounds[1] and segment.records):
                 raise _inconsistent(segment)
             if bounds[0] > bounds[1]:
@@ -76,6 +76,14 @@ class Source:
                     await self._step(8)  # an entry costs about as much as this many records
         if expected not in (None, segment.stored_records):
             raise _inconsistent(segment)
+
+    async def visible_payloads(self, segment: SegmentMetadata, block: Block) -> Sequence[bytes]:
+        """Return a block's payloads, with an empty one for each hidden record, which must not supersede any key."""
+        visible = await self._history.cursor(segment).visible(segment, block.records)
+        if len(visible) == len(block.records):
+            return visible.payloads
+        payloads = dict(zip(visible.positions, visible.payloads, strict=True))
+        return [payloads.get(number, b"") for number in block.records.positions]
 
     def _decode(self, segment: SegmentMetadata, entry: LedgerEntry) -> Block:
         stored = decode_stored(segment, entry)
@@ -100,20 +108,10 @@ class Source:
 
     async def producer_state(self, segment: SegmentMetadata) -> list[bytes]:
         """Return a segment's last snapshot of Kafka producer state and all later updates, as control records."""
-        found: list[bytes] = []
         if segment.stored_ledger_id is None:
-            return found
-        async with await self._store.open(segment) as ledger:
-            for last in range(ledger.last_add_confirmed, -1, -REPLAY_ENTRIES):
-                for entry in reversed(await ledger.read(max(last - REPLAY_ENTRIES + 1, 0), last)):
-                    stored = decode_stored(segment, entry)
-                    _, flags, position, txid, payload = stored[0]
-                    if flags == CONTROL and payload.startswith((MARKER, SNAPSHOT)):
-                        found.append(encode_record(payload, txid, position, CONTROL))
-                        if payload.startswith(SNAPSHOT):
-                            return found[::-1]
-                    await self._step(len(stored))
-        return found[::-1]
+            return []
+        records = await state_records(self._history.cursor(segment), REPLAY_ENTRIES, lambda: self._step(STEP_RECORDS))
+        return [encode_record(each.payload, each.txid, each.position, each.flags) for each in records]
 
 
 def _inconsistent(segment: SegmentMetadata) -> StreamStateError:

@@ -19,9 +19,11 @@ from . import buffers
 from .blocks import decode_addresses
 from .buffers import Bytes, Int64s, Mask
 from .entry import open_entry
-from .keyed import _KEY, _NO_VALUE, _TIME, MAGIC, KeyedRecord
+from .keyed import _KEY, _LONGEST_VARINT, _NO_VALUE, _TIME, MAGIC, decode_keyed
+from .kinds import FLAGS
 from .record_starts import record_starts
 from .records import HEADER_SIZE, SET, decode_records, encode_record, leading_control_size
+from .visibility import Visibility
 
 FIELDS = np.dtype([("meta", ">i8"), ("txid", ">i8"), ("length", ">i4")])
 HEADERS = pa.list_(pa.field("element", pa.struct([("key", pa.string()), ("value", pa.binary())])))
@@ -77,7 +79,7 @@ def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, envelop
     meta = fields["meta"].astype(np.int64)
     if (meta & SET).any():
         return decode_columns([_without_sets(bytes(body)) for body in bodies], first, enveloped=False)
-    users = meta & 0xFFFF == 0
+    users = meta & FLAGS == 0
     wanted = slice(None) if users.all() else users
     payloads = starts[wanted] + HEADER_SIZE
     return RecordColumns(
@@ -99,15 +101,20 @@ def decode_block_columns(blocks: Sequence[bytes | memoryview]) -> RecordColumns:
     return columns._replace(entries=entries, slots=slots)
 
 
+def shown(visibility: Visibility, sequence_ids: Int64s) -> Mask:
+    """Apply `Visibility.shows` to a column."""
+    return ~(np.searchsorted(visibility.bounds, sequence_ids, "right") & 1).astype(np.bool_)
+
+
 def _without_sets(body: bytes) -> bytes:
     return b"".join(encode_record(each.payload, each.txid, each.position, each.flags) for each in decode_records(body))
 
 
 def split_keyed(payloads: Spans) -> KeyedColumns:
-    """Split the payloads of a keyed stream into value, key, header and time columns. Raises `CorruptEntryError`."""
+    """Split the payloads of a keyed stream into value, key, header and time columns. A malformed one is a value."""
     with suppress(ValueError, IndexError):
         return _split_without_headers(payloads)
-    records = list(map(KeyedRecord.decode, payloads.array().to_pylist()))
+    records = list(map(decode_keyed, payloads.array().to_pylist()))
     return KeyedColumns(
         pa.array([each.value for each in records], pa.binary()),
         pa.array([each.key for each in records], pa.binary()),
@@ -125,6 +132,8 @@ def _split_without_headers(payloads: Spans) -> KeyedColumns:
     times = buffers.wrap(buffers.gather(data, at[timed], ">i8").astype(np.int64))
     at += 8 * timed
     lengths, starts = buffers.read_varints(data, at[keyed])
+    if (starts - at[keyed] > _LONGEST_VARINT).any():
+        raise ValueError("the length of a key is malformed")
     at[keyed] = starts + lengths.view(np.int64)
     if (at != ends)[~valued].any():
         raise ValueError("a tombstone has a value")

@@ -12,7 +12,7 @@ A record of a stream is bytes. Where the stream's policy has the codec `kv1`, th
     ...     ...     the value: what is left
 
 Varints have seven bits per byte, lowest first. A record without the three magic bytes, such as one written before the
-codec was set, is all value.
+codec was set, is all value. Readers treat a malformed one in the same way.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ _HEAD = len(MAGIC) + 1
 _LONGEST_VARINT = 5
 _KEY_OFFSETS = {MAGIC + bytes((_KEY,)): _HEAD, MAGIC + bytes((_KEY | _TIME,)): _HEAD + _MILLISECONDS.size}
 _TOMBSTONES = frozenset(MAGIC + bytes((_KEY | _NO_VALUE | more,)) for more in (0, _TIME, _HEADERS, _TIME | _HEADERS))
+_TIME_ONLY, _TIME_AND_KEY = MAGIC + bytes((_TIME,)), MAGIC + bytes((_TIME | _KEY,))
+_STAMPED = frozenset(MAGIC + bytes((flags,)) for flags in range(_KNOWN + 1) if flags & _TIME)
 
 Headers = Sequence[tuple[str, bytes | None]]
 """Names, which may occur more than once, and values."""
@@ -104,6 +106,32 @@ def encode_keyed(
         parts.append(value)
     parts[0] = MAGIC + bytes((flags,))
     return b"".join(parts)
+
+
+def decode_keyed(payload: bytes) -> KeyedRecord:
+    """Split a payload as readers do: one that is malformed is a plain value."""
+    try:
+        return _decode(payload) if payload.startswith(MAGIC) else KeyedRecord(payload)
+    except (ValueError, IndexError):
+        return KeyedRecord(payload)
+
+
+def stamped_from(payloads: Sequence[bytes], ms: int, *, or_unstamped: bool) -> list[int]:
+    """Return the indexes of the payloads that may have a timestamp of at least `ms`, which is not negative, or
+    optionally none at all. This is much faster than decoding them."""
+    least, end = ms.to_bytes(8) if ms < 1 << 63 else b"\x80", _HEAD + _MILLISECONDS.size
+    if or_unstamped:
+        return [index for index, each in enumerate(payloads) if each[_HEAD:end] >= least or not _is_stamped(each)]
+    return [index for index, each in enumerate(payloads) if each[_HEAD:end] >= least and each[:_HEAD] in _STAMPED]
+
+
+def _is_stamped(payload: bytes) -> bool:
+    head, at = payload[:_HEAD], _HEAD + _MILLISECONDS.size
+    if len(payload) > at and (
+        head == _TIME_ONLY or (head == _TIME_AND_KEY and payload[at] < 128 and payload[at] < len(payload) - at)
+    ):
+        return True
+    return head in _STAMPED and decode_keyed(payload).event_ms is not None
 
 
 def key_of(payload: bytes) -> bytes | None:

@@ -20,16 +20,15 @@ from struct import Struct, error
 from typing import Any
 
 from ..errors import CorruptEntryError
+from .kinds import CONTROL as CONTROL
+from .kinds import END as END
+from .kinds import FLAGS
+from .kinds import SET as SET
 from .record_set import decode_set
 from .stored import StoredRecords
 
 HEADER = Struct(">qqi")
 HEADER_SIZE = HEADER.size
-
-CONTROL = 0x1
-END = 0x2
-"""Marks the end of the stream. Such a record is not a control record."""
-SET = 0x4
 
 END_TXID = (1 << 63) - 1
 """The transaction id of the end of a stream, and of control records after it."""
@@ -46,7 +45,6 @@ CACHED_RECORDS = 1024
 """Layouts of larger entries are not cached: they take about 128 bytes per record."""
 
 _STEP = 1 << 16
-_FLAGS = _STEP - 1
 _POSITIONS = (1 << 31) - 1
 
 
@@ -79,7 +77,7 @@ def leading_control_size(body: bytes | memoryview) -> int:
     if len(body) < HEADER_SIZE:
         return 0
     metadata, _, length = HEADER.unpack_from(body)
-    return HEADER_SIZE + length if metadata & _FLAGS == CONTROL and length >= 0 else 0
+    return HEADER_SIZE + length if metadata & FLAGS == CONTROL and length >= 0 else 0
 
 
 def _decode_uniform(body: bytes, start: int = 0) -> StoredRecords | None:
@@ -90,7 +88,7 @@ def _decode_uniform(body: bytes, start: int = 0) -> StoredRecords | None:
     first, _, length = HEADER.unpack_from(body, start)
     count, rest = divmod(len(body) - start, HEADER_SIZE + length) if length >= 0 else (0, 1)
     position = first >> 16
-    if rest or count < MIN_UNIFORM or first & _FLAGS or not 0 <= position <= _POSITIONS - count:
+    if rest or count < MIN_UNIFORM or first & FLAGS or not 0 <= position <= _POSITIONS - count:
         return None
     fields = (_cached_layout if count <= CACHED_RECORDS else _layout)(length, count).unpack_from(body, start)
     metadata, txids, lengths, payloads = fields[::4], fields[1::4], fields[2::4], fields[3::4]
@@ -113,7 +111,7 @@ def _decode_each(body: bytes) -> StoredRecords:
             stop = start + length
             if length < 0 or stop > end:
                 raise CorruptEntryError(f"a record with {length} bytes does not fit its entry", at)
-            own, position = metadata & _FLAGS, metadata >> 16 & _POSITIONS
+            own, position = metadata & FLAGS, metadata >> 16 & _POSITIONS
             if own & SET:
                 inner = _decode_set_at(body[start:stop], start)
                 flags += [0] * len(inner)

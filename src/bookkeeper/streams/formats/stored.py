@@ -7,6 +7,8 @@ from functools import partial
 from itertools import compress, repeat
 from typing import Any, NamedTuple, overload
 
+from .kinds import is_user
+
 
 class StoredRecord(NamedTuple):
     """One record decoded from a ledger entry. A DistributedLog record set is expanded into one record per payload."""
@@ -96,7 +98,7 @@ class StoredRecords(Sequence[StoredRecord]):
         """Return the entry's user (non-control) records, from index `slot` and transaction id `txid` onwards."""
         if self.flags is not None:
             only_first = self.flags and self.flags[0] and self.flags.count(0) == len(self) - 1
-            some = self[1:] if only_first else self.where(not flags for flags in self.flags)
+            some = self[1:] if only_first else self.where(map(is_user, self.flags))
             return StoredRecords(some.slots, None, some.positions, some.txids, some.payloads).users(slot, txid)
         if not self.payloads or (slot <= self.slots[0] and txid <= self.txids[0]):
             return self

@@ -15,15 +15,13 @@ from typing import NamedTuple
 
 from ..dlsn import DLSN
 from ..formats.blocks import Block, decode_block
+from ..formats.decoding import decode_stored
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..segments.store import SegmentStore
-from .search import decode_stored
+from .original import Original, Originals, Select, last_selected
 
 Blocks = AsyncGenerator[Block, None]
-
-Original = tuple[SegmentMetadata, int, StoredRecords]
-"""The segment and entry in which records were first written, and these records."""
 
 
 class _Survivor(NamedTuple):
@@ -106,6 +104,26 @@ class CompactedSegment:
         ):
             async for entry in entries:
                 yield decode_block(decode_stored(self._segment, entry)).since(*address)
+
+    async def entries(self, start: DLSN) -> Originals:
+        """Yield the same records grouped by the entries in which they were written."""
+        if start >= self._stop:
+            return
+        regrouping = Regrouping()
+        async with aclosing(self.blocks(start)) as blocks:
+            async for block in blocks:
+                for each in regrouping.add(originals(self._segment, block), block.continued):
+                    if each[0].number >= self._stop.segment:
+                        return
+                    yield each
+        for each in regrouping.unfinished:
+            if each[0].number < self._stop.segment:
+                yield each
+
+    async def last(self, select: Select) -> Original | None:
+        start = await self.find_stored(max(await self.stored_before(self._stop) - 1, 0))
+        found = await last_selected(self.entries(start), select)
+        return found or await last_selected(self.entries(max(self._segment.first, self._start)), select)
 
     async def records_before(self, position: DLSN) -> int:
         """Return how many records preceded `position` in the segment before compaction. The count may be too low if
@@ -190,7 +208,7 @@ class Regrouping:
 
     def __init__(self) -> None:
         self.unfinished: list[Original] = []
-        """The entry that continues in the next block. A later compaction may have removed its other records."""
+        """The entry that continues in the next block."""
 
     def add(self, entries: Iterable[Original], continued: bool) -> list[Original]:
         """Take the entries of the next block, and return those that are complete."""

@@ -1,56 +1,37 @@
-"""The records of a stream wherever they are stored: in ledgers, or in the files of offloaded segments.
-
-A segment's ledger is always tried first. If it fails, even halfway through, the offload index is read again and the
-read continues in the file. If compaction or merging has replaced the ledger, the read continues in the new one.
-"""
+"""Lists the segments of a stream, including offloaded ones, and gives out the cursors that read them."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
-from typing import TypeVar
 
-from ...client.reader import LedgerReader
-from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
+from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ...runtime.api import Runtime
-from ..archive import find_txid, read_entries
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
-from ..formats.stored import StoredRecords
+from ..formats.visibility import ALL_VISIBLE, Visibility
 from ..names.paths import LogPaths
 from ..names.windows import NEWEST, Focus, Window, omits_older
 from ..retention.mark import Mark, read_mark
-from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
+from ..retention.offloaded import OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments.store import SegmentStore
 from ..segments.tags import first_unseen, has_issuer
-from .compacted import CompactedSegment, Original, Regrouping, originals
-from .search import decode_stored, find_in_ledger
+from .archived import ArchivedSegment
+from .cursor import SegmentCursor
 from .segment_list import after, lacks_number, numbered, retained, still_retained, version_of
 from .starts import EARLIEST
-
-T = TypeVar("T")
-
-Entries = AsyncGenerator[tuple[int, StoredRecords], None]
-Originals = AsyncGenerator[Original, None]
 
 END = DLSN(2**62, 0, 0)
 """Beyond the end of every stream."""
 
-ARCHIVE_SEEK_ENTRIES = 32
-"""A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
-
-
-class StillOpen(Exception):
-    """Raised when a non-tailing read reaches the last visible entry of a ledger that is still open."""
-
 
 class History:
-    """Lists a stream's segments and reads their entries, from ledgers or from offloaded files."""
+    """The metadata of one stream, as its readers need it."""
 
     def __init__(
         self, store: SegmentStore, context: NamespaceContext | None = None, paths: LogPaths | None = None
@@ -75,6 +56,16 @@ class History:
         assert self._context is not None
         assert self._paths is not None
         return OffloadIndex(self._context.tree, self._paths)
+
+    def cursor(self, segment: SegmentMetadata) -> SegmentCursor:
+        return SegmentCursor(self, segment)
+
+    async def visibility(self) -> Visibility:
+        """Return which user records are hidden from every reader. No stored format hides any.
+
+        Cursors ask for each entry, a broker with each change of the segment list, and Spark for each plan.
+        """
+        return ALL_VISIBLE
 
     async def keyed(self) -> bool:
         return self._settings is not None and await self._settings.keyed()
@@ -197,13 +188,17 @@ class History:
         if (first := (await self.numbered(segments, before)).sequence_id) < 0:  # an old format, without sequence ids
             return replace(segment, start_sequence_id=0)
         try:
-            records = await self.records_before(before, start)
+            records = await self.cursor(before).records_before(start)
         except NoSuchLedgerError:
             await self._check_finished(before)
             raise
         if not records and not before.completed:
             await self._check_finished(before)
         return replace(segment, start_sequence_id=first + records)
+
+    async def first_sequence_id(self, segment: SegmentMetadata) -> int:
+        """Like `numbered`, for a caller without a list of segments."""
+        return (await self.numbered(await self.near(segment.first), segment)).sequence_id
 
     async def _check_finished(self, segment: SegmentMetadata) -> None:
         """Raise `LostSegmentError` if a rolled segment without records is still open, so retention is not the cause."""
@@ -217,7 +212,7 @@ class History:
         for listed in segments:
             if lacks_number(segment := numbered(segments, listed)):
                 with suppress(NoSuchLedgerOnMetadataError):  # removed as empty, or deleted by retention
-                    if await self.records_before(segment, segment.following):
+                    if await self.cursor(segment).records_before(segment.following):
                         segment = await self.numbered(segments, segment)
             if segment.sequence_id >= 0:
                 found.append(segment)
@@ -237,193 +232,12 @@ class History:
                 return each
         return None
 
-    async def _compacted(
-        self,
-        segment: SegmentMetadata,
-        query: Callable[[CompactedSegment], Awaitable[T]],
-        stored: SegmentMetadata | None = None,
-    ) -> T:
-        """Return the result of `query` on a rewritten segment, or on its replacement `stored`. Retries if that ledger
-        was replaced too."""
-        while True:
-            try:
-                return await query(CompactedSegment(self.store, stored or segment, segment))
-            except BKError:
-                if (stored := await self.replacement(stored or segment)) is None:
-                    raise
-
-    async def _continuation(self, segment: SegmentMetadata, start: DLSN) -> SegmentMetadata | None:
-        """Return a segment's new metadata after compaction replaced its ledger, so that a read can continue at `start`.
-        Return None if the ledger was not replaced, or if the records at `start` have been truncated."""
-        newer = await self.replacement(segment)
-        if newer is None or newer.truncation is Truncation.TRUNCATED or newer.first > max(start, segment.first):
+    async def archived(self, segment: SegmentMetadata, error: BKError) -> ArchivedSegment | None:
+        """Return the offloaded file of a segment whose ledger failed with `error`, if it has one by now."""
+        copy = None if self._context is None else await self.offloads.get(segment.number)
+        if copy is None or copy.segment.ledger_id != segment.ledger_id:
             return None
-        return newer
-
-    async def _survivors(self, segment: SegmentMetadata, start: DLSN, last: int) -> Originals:
-        """Yield a rewritten segment's entries from `start` to the end of the segment number `last`."""
-        regrouping = Regrouping()
-        while start.segment <= last:
-            try:
-                async with aclosing(CompactedSegment(self.store, segment).blocks(start)) as blocks:
-                    async for block in blocks:
-                        start = segment.position(block.entries[-1], block.records.slots[-1] + 1)
-                        for each in regrouping.add(originals(segment, block), block.continued):
-                            if each[0].number > last:
-                                return
-                            yield each
-                break
-            except BKError:
-                if (newer := await self._continuation(segment, start)) is None:
-                    raise
-                segment = newer
-        for each in regrouping.unfinished:
-            if each[0].number <= last:
-                yield each
-
-    async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
-        """Return the offloaded copy of a segment whose ledger failed with `error`. Without one, raise that error."""
-        if self._context is not None:
-            copy = await self.offloads.get(segment.number)
-            if copy is not None and copy.segment.ledger_id == segment.ledger_id:
-                return self.runtime, copy
-        raise error
-
-    async def archived(self, segment: SegmentMetadata, start: DLSN, error: BKError) -> Entries:
-        """Yield entries from the offloaded file of a segment whose ledger failed with `error`."""
-        runtime, copy = await self._copy(segment, error)
-        if start < copy.segment.first:
-            raise error
-        async with aclosing(read_entries(runtime, copy, start, keyed=await self.keyed())) as entries:
-            async for entry in entries:
-                yield entry
-
-    async def seek_archived(self, segment: SegmentMetadata, number: int, error: BKError) -> Entries:
-        """Return an iterator over an offloaded segment's entries, from at or shortly before its `number`-th record."""
-        low, high = segment.first.entry, segment.last_entry + 1
-        while high - low > ARCHIVE_SEEK_ENTRIES and number > 1:
-            middle = (low + high) // 2
-            async with aclosing(self.archived(segment, DLSN(segment.number, middle, 0), error)) as probe:
-                found = await anext(probe, None)
-            low, high = (middle, high) if found is not None and found[1].positions[0] <= number else (low, middle)
-        return self.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error)
-
-    def entries(
-        self, segment: SegmentMetadata, start: DLSN, *, tail: bool, on_wait: Callable[[], None] = lambda: None
-    ) -> Originals:
-        """Yield a segment's entries as they were written, starting with the one that holds `start`. After the last
-        visible entry of an open segment, call `on_wait` and wait for more if `tail` is set; otherwise raise
-        `StillOpen`."""
-        if segment.survivors is not None:
-            return self._survivors(segment, start, segment.last_number)
-        return self._original(segment, start, tail, on_wait)
-
-    async def _original(
-        self, segment: SegmentMetadata, start: DLSN, tail: bool, on_wait: Callable[[], None]
-    ) -> Originals:
-        last = -1
-        try:
-            async with await self.store.open(segment) as ledger:
-                closed = ledger.closed
-                if segment.completed and not closed:
-                    raise StreamStateError(
-                        f"segment {segment.number} is completed, but its ledger is open; recover ledger {ledger.id}"
-                    )
-                if not closed and start.entry > ledger.last_add_confirmed:
-                    on_wait()
-                if tail or start.entry <= ledger.last_add_confirmed:
-                    async with aclosing((ledger.tail if tail else ledger.entries)(start.entry)) as entries:
-                        async for entry in entries:
-                            last = entry.entry_id
-                            yield segment, last, decode_stored(segment, entry)
-                            if not closed and last >= ledger.last_add_confirmed:
-                                on_wait()
-            if not (closed or tail):
-                raise StillOpen
-        except BKError as error:
-            newer = await self._continuation(segment, start := max(start, DLSN(segment.number, last + 1, 0)))
-            if newer is None:
-                async with aclosing(self.archived(segment, start, error)) as archived:
-                    async for last, stored in archived:
-                        yield segment, last, stored
-            else:
-                async with aclosing(self._survivors(newer, start, segment.number)) as rest:
-                    async for each in rest:
-                        yield each
-
-    async def records_before(self, segment: SegmentMetadata, position: DLSN) -> int:
-        """Count a segment's visible user records before a position, including those that compaction has removed."""
-        if position <= DLSN(segment.number, 0, 0):
-            return 0
-        if segment.completed and position.segment > segment.last_number:
-            return segment.records
-        if segment.survivors is not None:
-            return await self._compacted(segment, lambda each: each.records_before(position))
-        try:
-            async with await self.store.open(segment) as ledger:
-                end = await visible_end(ledger, segment)
-                if not end:
-                    return 0
-                beyond = position.segment > segment.number or position.entry >= end
-                stored = decode_stored(segment, await ledger.read_entry(end - 1 if beyond else position.entry))
-        except BKError as error:
-            if newer := await self.replacement(segment):
-                return await self._compacted(segment, lambda each: each.records_before(position), newer)
-            async with aclosing(self.archived(segment, position, error)) as entries:
-                found = await anext(entries, None)
-            return segment.records if found is None else found[1].positions[0] - 1
-        later = None if beyond else stored.users(position.slot)
-        return later.positions[0] - 1 if later else stored.positions[-1]
-
-    async def stored_before(self, segment: SegmentMetadata, position: DLSN) -> int:
-        """Count a segment's visible user records before a position, excluding those that compaction has removed."""
-        if segment.survivors is None:
-            return await self.records_before(segment, position)
-        return await self._compacted(segment, lambda each: each.stored_before(position))
-
-    async def find_stored(self, segment: SegmentMetadata, before: int) -> DLSN:
-        """Return the position of a segment's record at index `before`, not counting records that compaction removed.
-        Return the segment's end if there are too few records."""
-        if segment.survivors is None:
-            return await self.find_record(segment, before + 1)
-        return await self._compacted(segment, lambda each: each.find_stored(before))
-
-    async def find_block(self, segment: SegmentMetadata, number: int) -> int:
-        """Return the id of the entry of a compacted ledger that holds record `number`, or the next record kept."""
-        return await CompactedSegment(self.store, segment).find_block(number)
-
-    async def find_txid(self, segment: SegmentMetadata, txid: int) -> DLSN:
-        """Return the position of a segment's first record with transaction id >= `txid`, or else the segment's end."""
-        if segment.survivors is not None:
-            return await self._compacted(segment, lambda each: each.find_txid(txid))
-        try:
-            return await self._search(segment, lambda stored: stored.txids, txid)
-        except BKError as error:
-            if newer := await self.replacement(segment):
-                return await self._compacted(segment, lambda each: each.find_txid(txid), newer)
-            return await find_txid(*await self._copy(segment, error), txid) or segment.end
-
-    async def find_record(self, segment: SegmentMetadata, number: int) -> DLSN:
-        """Return the position of a segment's `number`-th record (from 1), or the segment's end if it has fewer."""
-        if segment.survivors is not None:
-            return await self._compacted(segment, lambda each: each.find_record(number))
-        try:
-            return await self._search(segment, lambda stored: stored.positions, number)
-        except BKError as error:
-            if newer := await self.replacement(segment):
-                return await self._compacted(segment, lambda each: each.find_record(number), newer)
-            async with aclosing(await self.seek_archived(segment, number, error)) as entries:
-                async for entry, stored in entries:
-                    if stored.positions[-1] >= number:
-                        return DLSN(segment.number, entry, stored.slots[max(number - stored.positions[0], 0)])
-            return segment.end
-
-    async def _search(
-        self, segment: SegmentMetadata, column: Callable[[StoredRecords], Sequence[int]], least: int
-    ) -> DLSN:
-        async with await self.store.open(segment) as ledger:
-            await visible_end(ledger, segment)
-            return await find_in_ledger(ledger, segment, column, least)
+        return ArchivedSegment(self.runtime, segment, copy, await self.keyed(), error)
 
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
@@ -439,8 +253,3 @@ def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
         and first_unseen(window, position) is None
         and (position.tag is None or window.at_start or has_issuer(window, position))
     )
-
-
-async def visible_end(ledger: LedgerReader, segment: SegmentMetadata) -> int:
-    """Return the exclusive end of a segment's readable entries: its ledger's last add confirmed plus one."""
-    return (ledger.last_add_confirmed if segment.completed else await ledger.read_last_add_confirmed()) + 1

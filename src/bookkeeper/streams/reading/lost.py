@@ -19,11 +19,11 @@ from ...types import BookieId
 from ..dlsn import DLSN, position_text
 from ..errors import CorruptEntryError
 from ..formats.blocks import Block, decode_block
+from ..formats.decoding import decode_stored
 from ..formats.entry import decode_entry
 from ..formats.segment import SegmentMetadata
 from ..segments.tags import tagged_in
-from .history import visible_end
-from .search import decode_stored
+from .original import visible_end
 
 MAX_PROBES = 256
 """Entries that are examined concurrently."""

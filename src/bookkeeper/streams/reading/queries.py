@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import aclosing
 
-from ...errors import BKError, NoSuchLedgerError
+from ...errors import NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import ALL, Window, omits_newer, omits_older
 from ..segments.tags import check_position
-from .compacted import Original
-from .history import END, History, visible_end
+from .history import END, History
 from .reader import StreamReader
 from .records import Record, batch_type
-from .search import decode_stored
+from .seek import ScanOptions, resolve
 from .segment_list import retained
+from .starts import SequenceId
 
 
 async def first_record(history: History) -> Record:
@@ -48,7 +48,7 @@ async def _last_in(history: History, segments: Sequence[SegmentMetadata]) -> Rec
         if segment.completed and not segment.stored_records:
             continue
         try:
-            found = await _last_entry(history, segment)
+            found = await history.cursor(segment).last()
         except NoSuchLedgerError:
             if await history.is_listed(segment):
                 raise
@@ -58,31 +58,6 @@ async def _last_in(history: History, segments: Sequence[SegmentMetadata]) -> Rec
             batch = batch_type(keyed, schema, member.tag)(await history.numbered(segments, member), entry, stored)
             return list(batch.records())[-1]
     return None
-
-
-async def _last_entry(history: History, segment: SegmentMetadata) -> Original | None:
-    first, found = segment.first, None
-    if segment.survivors is not None:
-        for start in (await history.find_stored(segment, max(segment.stored_records - 1, 0)), first):
-            async with aclosing(history.entries(segment, start, tail=False)) as entries:
-                async for each in entries:
-                    found = each
-            if found is not None:  # else compaction has just removed the last record
-                break
-        return found
-    try:
-        async with await history.store.open(segment) as ledger:
-            for entry in range(await visible_end(ledger, segment) - 1, first.entry - 1, -1):
-                stored = decode_stored(segment, await ledger.read_entry(entry))
-                if users := stored.users(first.slot if entry == first.entry else 0):
-                    return segment, entry, users
-    except BKError as error:
-        if newer := await history.replacement(segment):
-            return await _last_entry(history, newer)
-        async with aclosing(history.archived(segment, first, error)) as entries:
-            async for archived in entries:
-                found = segment, *archived
-    return found
 
 
 async def count_records(history: History, start: DLSN, until: DLSN | None) -> int:
@@ -95,7 +70,7 @@ async def count_records(history: History, start: DLSN, until: DLSN | None) -> in
         if first >= end:
             continue
         try:
-            total += max(await history.stored_before(segment, end) - await history.stored_before(segment, first), 0)
+            total += await history.cursor(segment).count(first, end)
         except NoSuchLedgerError:
             if await history.is_listed(segment):
                 raise
@@ -118,20 +93,35 @@ async def _range_ends(history: History, start: DLSN, until: DLSN) -> tuple[Seque
         if last and last[0].number <= until.segment and last[0].truncation is Truncation.ACTIVE:
             omitted = last[0].sequence_id - before.sequence_id - before.records
             if omitted >= 0:
-                return [*first, *last], omitted
+                hidden = (await history.visibility()).hidden(last[0].sequence_id - omitted, last[0].sequence_id)
+                return [*first, *last], omitted - sum(map(len, hidden))
     return await history.near(start, ALL), 0
 
 
 async def sequence_id_before(history: History, record: Record, count: int) -> int:
-    """Return the sequence id `count` records before `record` (at least 0), skipping those that compaction removed."""
-    wanted = max(record.sequence_id - count, 0)
+    """Return the sequence id `count` visible records before `record` (at least 0)."""
+    position, options = record.position, ScanOptions(skip_truncated=True)
+    wanted = await _stored_id_before(history, record.sequence_id, position, count)
+    for hidden in reversed((await history.visibility()).hidden(0, record.sequence_id)):
+        if wanted >= hidden.stop:
+            break
+        start, _ = await resolve(history, SequenceId(hidden.start), options)
+        position, count = start, count - await count_records(history, start, position)
+        wanted = await _stored_id_before(history, hidden.start, position, count)
+    return wanted
+
+
+async def _stored_id_before(history: History, sequence_id: int, position: DLSN, count: int) -> int:
+    """Return the sequence id `count` records before a given one, skipping those that compaction removed."""
+    wanted = max(sequence_id - count, 0)
     segments = await history.at_sequence_id(wanted)
     if all(each.cleaned is None for each in segments):
         return wanted
     if isinstance(segments, Window):
         segments = await history.segments()
-    for segment in reversed([each for each in retained(segments) if each.number <= record.segment]):
-        if (count := count - await history.stored_before(segment, record.position)) <= 0:
-            before = await history.records_before(segment, await history.find_stored(segment, -count))
+    for segment in reversed([each for each in retained(segments) if each.number <= position.segment]):
+        cursor = history.cursor(segment)
+        if (count := count - await cursor.stored_before(position)) <= 0:
+            before = await cursor.records_before(await cursor.find_stored(-count))
             return (await history.numbered(segments, segment)).sequence_id + before
     return 0

@@ -37,6 +37,10 @@ class Snapshot:
     def ledger_id(self) -> int:
         return self.metadata.ledger_id
 
+    @property
+    def last_add_confirmed(self) -> int:
+        return self.last
+
 
 @dataclass(frozen=True, slots=True)
 class Extent:

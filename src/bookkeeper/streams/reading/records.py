@@ -8,8 +8,8 @@ from itertools import repeat
 from typing import Any, NamedTuple
 
 from ..dlsn import DLSN, UNTAGGED, position_text, position_type
-from ..errors import CorruptEntryError, SchemaError
-from ..formats.keyed import Headers, KeyedRecord
+from ..errors import SchemaError
+from ..formats.keyed import Headers, KeyedRecord, decode_keyed
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..rows.schema import StreamSchema
@@ -79,16 +79,12 @@ class Record(NamedTuple):
 
 
 class DecodedRecord(Record):
-    """A record of a keyed stream. Its fields are decoded on access, which can raise `CorruptEntryError`."""
+    """A record of a keyed stream. Its fields are decoded on access."""
 
     __slots__ = ()
 
     def _decoded(self) -> KeyedRecord:
-        try:
-            return KeyedRecord.decode(self.payload)
-        except CorruptEntryError as error:
-            error.args = (f"{_undecodable(self, error)}. Append values without a key with key=None",)
-            raise
+        return decode_keyed(self.payload)
 
 
 def _undecodable(record: Record, error: Exception) -> str:

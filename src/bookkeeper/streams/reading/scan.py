@@ -22,11 +22,22 @@ from ..rows.schema import StreamSchema
 from ..segments.store import segments_from
 from ..segments.tags import issued
 from .compacted import originals
-from .history import History, StillOpen
+from .history import History
 from .lost import LostRecords, lost_entries, lost_ledger, salvage
+from .original import StillOpen
 from .records import RecordBatch, batch_type
-from .seek import ScanOptions, check_retained, continued, missing_ledger
-from .segment_list import Start, find_start, lacks_number, numbered, past, past_emptied, version_of, was_removed_empty
+from .seek import ScanOptions, check_retained, continued
+from .segment_list import (
+    Start,
+    find_start,
+    lacks_number,
+    missing_ledger,
+    numbered,
+    past,
+    past_emptied,
+    version_of,
+    was_removed_empty,
+)
 
 log = logging.getLogger(__name__)
 
@@ -196,7 +207,7 @@ class Scan:
                 if not isinstance(each, LostRecords):
                     for member, entry, stored in originals(segment, each):
                         kind = batch_type(bool(self._keyed), self._schema, member.tag)
-                        wanted = stored.users(0, self._min_txid)
+                        wanted = await self._history.cursor(segment).visible(member, stored.users(0, self._min_txid))
                         if wanted and (batch := kind(member, entry, wanted).before(until)) is not None:
                             yield batch
                 elif each.start < until:
@@ -208,14 +219,13 @@ class Scan:
             self._schema = await self._history.schema()
         if self._keyed is None:
             self._keyed = await self._history.keyed()
-        until, number = self._options.until, -1
-        reading = self._history.entries(segment, start, tail=self._options.tail, on_wait=self._on_wait)
+        cursor, until, number = self._history.cursor(segment), self._options.until, -1
+        reading = cursor.entries(start, tail=self._options.tail, min_txid=self._min_txid, on_wait=self._on_wait)
         async with aclosing(reading) as entries:
-            async for written, entry, stored in entries:
+            async for written, entry, wanted, stored in entries:
                 if written.number != number:  # a merged segment has several
                     member, number, position = written, written.number, written.position_type
-                    kind, first = batch_type(self._keyed, self._schema, member.tag), number == start.segment
-                wanted = stored.users(start.slot if first and entry == start.entry else 0, self._min_txid)
+                    kind = batch_type(self._keyed, self._schema, member.tag)
                 if wanted and lacks_number(member):  # this can fail, so the position moves afterwards
                     member = await self._numbered(member)
                 self._position = position(number, entry + 1, 0)

@@ -1,20 +1,18 @@
 """Finds where to read a stream, given a position, a time or a sequence id (spec streams §9.1, §9.3, §17.5).
 
 Every reader goes through this module, so that all agree on what a restore or a truncation has lost. `resolve` serves
-those that read sequentially, the functions for offsets serve the broker, and `RangePlanner` serves Spark, whose tasks
+those that read sequentially, `position_of` serves the broker, and `RangePlanner` serves Spark, whose tasks
 read ranges of ledgers and offloaded files in parallel.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 
 from ...errors import (
     IncorrectParameterError,
@@ -26,29 +24,33 @@ from ...errors import (
 from ...metadata.walking import gather_bounded
 from .. import archive
 from ..dlsn import DLSN, UNTAGGED, position_text
-from ..errors import CorruptEntryError, TruncatedError
+from ..errors import TruncatedError
 from ..formats.first_entry import legacy_tag, verifiable
 from ..formats.records import END_TXID
-from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
+from ..formats.segment import SegmentMetadata, Truncation
 from ..names import windows
-from ..names.windows import ALL, Focus, Window, omits_newer
+from ..names.windows import ALL, Focus, Window
 from ..retention.offloaded import Offloaded, with_copies
 from ..segments.abandoned import Abandoned
 from ..segments.store import segments_from
 from ..segments.tags import check_position, first_unseen, follows_purged_anchor, issued
 from ..writing.arguments import epoch_ms
-from .history import END, History, StillOpen, visible_end
+from .history import END, History
+from .original import known_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
-from .records import Record, batch_type
-from .segment_list import after, find_txid, first_retained, has_gap, numbered, retained, still_retained, with_offsets
-from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
+from .segment_list import (
+    after,
+    find_txid,
+    first_retained,
+    numbered,
+    truncated_error,
+)
+from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId
+from .times import TimeOf, TimeSearch
 
 log = logging.getLogger(__name__)
 
 CONCURRENT_LEDGERS = 32
-
-TimeOf = Callable[[Record], int | None]
-"""Returns the time of a record in milliseconds, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,18 +89,18 @@ async def check_retained(
     A position between the last truncated record and the first retained one is valid: its reader missed nothing.
     """
     if await _purged_anchor_tag(history, segments, position) not in (None, position.tag):
-        raise _truncated(segments, position)  # its holder has read another history up to these numbers
+        raise truncated_error(segments, position)  # its holder has read another history up to these numbers
     at = position
     for segment in segments_from(segments, at.segment):
         if segment.number > at.segment:
             if segment.number > at.segment + 1 or not await _ends_deleted_segment(history, at):
-                raise _truncated(segments, position)
+                raise truncated_error(segments, position)
             at = DLSN(segment.number, 0, 0)
         if ignore_truncation or segment.truncation is Truncation.ACTIVE:
             return
         whole = segment.truncation is Truncation.TRUNCATED
         if await _has_records(history, segment, at, segment.end if whole else segment.first):
-            raise _truncated(segments, position)
+            raise truncated_error(segments, position)
         if not whole:
             return
         at = segment.following
@@ -125,27 +127,9 @@ async def _has_records(history: History, segment: SegmentMetadata, start: DLSN, 
     if start >= end or not segment.records:
         return False
     try:
-        return await history.records_before(segment, start) < await history.records_before(segment, end)
+        return await history.cursor(segment).records_before(start) < await history.cursor(segment).records_before(end)
     except NoSuchLedgerError:
         return True
-
-
-def _truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedError:
-    first = issued(segments, first_retained(segments, position))
-    return TruncatedError(
-        f"cannot read from {position_text(position)}: the stream was truncated and continues at "
-        f"{position_text(first)}; start there, or pass skip_truncated=True (--skip-truncated)",
-        str(first),
-    )
-
-
-def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> TruncatedError:
-    """Return the error for a retained segment whose ledger does not exist."""
-    return TruncatedError(
-        f"ledger {segment.stored_ledger_id} of segment {segment.number} was removed before it was read; run "
-        "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
-        _truncated(segments, segment.following).first_available,
-    )
 
 
 # --- from a start to a position ---
@@ -205,8 +189,7 @@ async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
         return after(segments)
     segment = (await history.with_sequence_ids(unfinished) or unfinished[:1])[-1]
     try:
-        async with await history.store.open(segment) as ledger:
-            return DLSN(segment.number, await visible_end(ledger, segment), 0)
+        return await history.cursor(segment).end()
     except NoSuchLedgerError:
         return segment.first
 
@@ -217,12 +200,12 @@ async def _at_sequence_id(
     following, at = 0, None
     for segment in await history.with_sequence_ids(segments):
         base = segment.sequence_id
-        following = base + await history.records_before(segment, segment.following)
+        following = base + await history.cursor(segment).records_before(segment.following)
         if segment.truncation is Truncation.TRUNCATED or wanted >= following + (not segment.completed):
             continue
-        following, at = base + await history.records_before(segment, segment.first), segment.first
+        following, at = base + await history.cursor(segment).records_before(segment.first), segment.first
         if wanted > following:
-            return await history.find_record(segment, wanted - base + 1)
+            return await history.cursor(segment).find_record(wanted - base + 1)
         break
     at = at or after(segments)
     if wanted > following:
@@ -240,7 +223,7 @@ async def position_of(history: History, segments: Sequence[SegmentMetadata], off
         return segment.following
     if offset == segment.sequence_id:
         return DLSN(segment.number, 0, 0)
-    return await history.find_record(segment, offset - segment.sequence_id + 1)
+    return await history.cursor(segment).find_record(offset - segment.sequence_id + 1)
 
 
 async def _at_txid(history: History, segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
@@ -248,7 +231,7 @@ async def _at_txid(history: History, segments: Sequence[SegmentMetadata], txid: 
     segment = next((each for each in segments if each.number <= at.segment <= each.last_number), None)
     if segment is not None and txid > segment.first_txid:
         with suppress(NoSuchLedgerError):  # the read finds out what that means
-            return await history.find_txid(segment, txid)
+            return await history.cursor(segment).find_txid(txid)
     return at
 
 
@@ -271,16 +254,11 @@ async def _at_time(history: History, segments: Sequence[SegmentMetadata], ms: in
 
 
 async def _at_timestamp(history: History, segments: Sequence[SegmentMetadata], ms: int) -> DLSN:
-    end, has_time = await _end(history, segments), set()
-
-    def time_of(record: Record) -> int | None:
-        has_time.add((time := shown_time(record)) is not None)
-        return time
-
-    found = await find_time(history, segments, ms, time_of)
-    if has_time == {False}:
+    end, search = await _end(history, segments), TimeSearch(history, ms)
+    found = await search.first(segments)
+    if search.lacks_times:
         raise _no_times()
-    return end if found is None else min(found[0].position, end)
+    return end if found is None else min(found.position, end)
 
 
 def _no_times() -> IncorrectParameterError:
@@ -288,113 +266,6 @@ def _no_times() -> IncorrectParameterError:
         "cannot start at a time: the stream's transaction ids are not times and its records have no timestamps; "
         "start at a transaction id, sequence id or position"
     )
-
-
-async def find_time(
-    history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, partition: bool = False
-) -> tuple[Record, int] | None:
-    """Return the first visible record with a timestamp of at least `ms`, and its timestamp, or None if there is none.
-
-    Set `partition` for a Kafka partition. The search then skips ahead by transaction id in segments whose ids are
-    timestamps, and raises `NoSuchLedgerError` for a missing ledger instead of skipping its segment.
-    """
-    keyed = await history.keyed()
-    for segment in retained(segments):
-        start = segment.first
-        if partition and _is_clocked(segment):
-            if segment.completed and segment.last_txid < ms:
-                continue
-            start = await history.find_txid(segment, ms)
-        try:
-            async with aclosing(_records(history, segment, start, keyed)) as records:
-                async for record in records:
-                    if (time := time_of(record)) is not None and time >= ms:
-                        break
-                else:
-                    continue
-        except NoSuchLedgerError:  # Java removes an empty segment by deleting its ledger first
-            if partition:
-                raise
-            continue
-        if not partition and first_retained(current := await history.segments(), record.position) > record.position:
-            return await find_time(history, list(segments_from(current, segment.number)), ms, time_of)  # truncated
-        return record, time
-    return None
-
-
-async def find_offset_at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[int, int] | None:
-    """Return the sequence id and time of a partition's first visible record whose time is at least `ms`. `segments` are
-    those with offsets, and may have a gap."""
-    search = partial(find_time, history, ms=ms, time_of=_decodable_time, partition=True)
-    if not has_gap(segments):
-        found = await search(segments)
-    else:
-        # Transaction ids never decrease, so if the first is a time, the later ones are too.
-        near = await history.at_txid(ms) if segments[0].first_txid in CLOCK_TXIDS else await history.segments()
-        if (found := await search(with_offsets(near))) is None and omits_newer(near):
-            found = await search(with_offsets(await history.segments()))
-    return None if found is None else (found[0].sequence_id, found[1])
-
-
-async def find_offset_at_latest_time(
-    history: History, segments: Sequence[SegmentMetadata], last_txid: int
-) -> tuple[int, int] | None:
-    """Return the offset and timestamp of the first visible record that has a partition's highest timestamp.
-
-    Brokers store the highest timestamp so far as the transaction id, so `last_txid` normally locates the record. If the
-    record was deleted or not written by a broker, the partition is scanned.
-    """
-    written = all(each.status & PRODUCER_STATE for each in segments[-1:])
-    if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
-        return found
-    best, keyed = (-1, 0), await history.keyed()
-    segments = with_offsets(await history.segments()) if has_gap(segments) else segments
-    for segment in reversed(retained(segments)):
-        if not (_is_clocked(segment) and segment.completed and segment.last_txid < best[0]):
-            async with aclosing(_records(history, segment, segment.first, keyed)) as records:
-                async for record in records:
-                    if (time := _decodable_time(record)) is not None:
-                        best = max(best, (time, -record.sequence_id))
-    return (-best[1], best[0]) if best[0] >= 0 else None
-
-
-def _is_clocked(segment: SegmentMetadata) -> bool:
-    return segment.first_txid in CLOCK_TXIDS or bool(segment.status & PRODUCER_STATE)
-
-
-def _decodable_time(record: Record) -> int | None:
-    try:
-        return shown_time(record)
-    except CorruptEntryError:
-        return None
-
-
-async def _records(
-    history: History, segment: SegmentMetadata, start: DLSN, keyed: bool
-) -> AsyncGenerator[Record, None]:
-    """Yield a segment's visible records. Those that a concurrent truncation has deleted are skipped."""
-    try:
-        async with aclosing(history.entries(segment, start, tail=False)) as entries:
-            async for member, entry, stored in entries:
-                users = stored.users(start.slot if (member.number, entry) == start[:2] else 0)
-                for record in batch_type(keyed, None, member.tag)(member, entry, users).records():
-                    yield record
-                await asyncio.sleep(0)
-    except StillOpen:
-        return
-    except NoSuchLedgerError:
-        segments = await history.segments()
-        if (listed := still_retained(segments, segment)) is None:
-            return
-        if not listed.completed:
-            raise
-        if listed.first <= start:
-            raise missing_ledger(segments, segment) from None
-        async with aclosing(_records(history, listed, listed.first, keyed)) as rest:
-            async for record in rest:
-                if record.segment > segment.last_number:
-                    return
-                yield record
 
 
 # --- from positions to ranges ---
@@ -521,7 +392,7 @@ class RangePlanner:
             ledger = await self._measure(segment)
         segment = await self.history.numbered(segments, segment) if ledger.last >= 0 else numbered(segments, segment)
         final = ledger.metadata.closed and (segment.completed or ledger.last >= 0)
-        return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
+        return Extent(segment, known_end(ledger, segment), final, ledger.bytes, segment.records, ledger)
 
     async def locate(self, start: DLSN | SequenceId) -> DLSN:
         """Convert the start that a user requested into a DLSN to checkpoint. If the start no longer exists, report data
@@ -549,6 +420,11 @@ class RangePlanner:
         if (copy := self.file_to_search(txid)) is not None:
             return await archive.find_txid(self.history.runtime, copy, txid) or copy.segment.end
         return await _at_txid(self.history, self.layout.segments, txid)
+
+    async def find_time(self, ms: int, time_of: TimeOf) -> DLSN | None:
+        """Return the position of the first visible record in the loaded segments whose time is at least `ms`."""
+        found = await TimeSearch(self.history, ms, time_of).first(self.layout.segments)
+        return None if found is None else found.position
 
     async def resume(self, start: DLSN) -> DLSN:
         """Return where to continue from a checkpointed position, and report any lost records to `on_loss`."""

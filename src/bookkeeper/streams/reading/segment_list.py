@@ -6,10 +6,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from ..dlsn import DLSN
+from ..dlsn import DLSN, position_text
+from ..errors import TruncatedError
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..segments.store import segments_from, start_sequence_id
-from ..segments.tags import tagged_in
+from ..segments.tags import issued, tagged_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,3 +123,22 @@ def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
 def after(segments: Sequence[SegmentMetadata]) -> DLSN:
     """Return the position just after all of `segments`, where the stream's next segment will start."""
     return segments[-1].following if segments else DLSN(1, 0, 0)
+
+
+def truncated_error(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedError:
+    """Return the error for a read from a truncated position."""
+    first = issued(segments, first_retained(segments, position))
+    return TruncatedError(
+        f"cannot read from {position_text(position)}: the stream was truncated and continues at "
+        f"{position_text(first)}; start there, or pass skip_truncated=True (--skip-truncated)",
+        str(first),
+    )
+
+
+def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> TruncatedError:
+    """Return the error for a retained segment whose ledger does not exist."""
+    return TruncatedError(
+        f"ledger {segment.stored_ledger_id} of segment {segment.number} was removed before it was read; run "
+        "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
+        truncated_error(segments, segment.following).first_available,
+    )

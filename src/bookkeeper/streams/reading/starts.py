@@ -9,13 +9,12 @@ from numbers import Integral
 from ...client.arguments import check_integer, wrong_type
 from ...errors import IncorrectParameterError
 from ..dlsn import DLSN
+from ..formats.kinds import CLOCK_TXIDS as CLOCK_TXIDS
+from ..formats.kinds import record_time
 from .records import Record
 
 EARLIEST = DLSN(0, 0, 0)
 """Start at the oldest retained record."""
-
-CLOCK_TXIDS = range(10**11, 10**13)
-"""Transaction ids that can be times in milliseconds: the years 1973 to 2286."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,5 +70,4 @@ def checked_start(given: object) -> StartAt:
 
 def shown_time(record: Record) -> int | None:
     """Return a record's time in milliseconds: its timestamp, else a transaction id that looks like a time, or None."""
-    timestamp = record.timestamp
-    return record.txid if timestamp is None and record.txid in CLOCK_TXIDS else timestamp
+    return record_time(record.timestamp, record.txid)

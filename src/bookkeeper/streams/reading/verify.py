@@ -16,11 +16,13 @@ from ...errors import BKError, MetadataError, NoSuchLedgerError, NoSuchLedgerOnM
 from ..dlsn import DLSN
 from ..errors import CorruptEntryError, SegmentFormatError
 from ..formats.blocks import decode_block
+from ..formats.decoding import decode_stored
+from ..formats.kinds import is_user
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..names.windows import Focus
 from ..segments.store import SegmentStore
-from .search import decode_stored
+from .original import visible_end
 
 MAX_FINDINGS = 100
 """The limit for one segment."""
@@ -119,7 +121,7 @@ async def _check_ledger(store: SegmentStore, checked: CheckedSegment) -> None:
 async def _check_records(ledger: LedgerReader, checked: CheckedSegment) -> None:
     segment = checked.segment
     seen = _RecordCheck(segment)
-    last = ledger.last_add_confirmed if segment.completed else await ledger.read_last_add_confirmed()
+    last = await visible_end(ledger, segment) - 1
     if last >= 0:
         async with aclosing(ledger.entries(0, last)) as entries:
             async for entry in entries:
@@ -177,7 +179,7 @@ class _RecordCheck:
             self._end = at
             if record.flags & END:
                 self._last = at
-            elif not record.flags:
+            elif is_user(record.flags):
                 if record.position != self._position + 1:
                     checked.find(f"{place}: record {record.position} of the segment after record {self._position}")
                 self._position, self._last = record.position, at

@@ -22,7 +22,7 @@ from ...metadata.tree import RecordTree
 from ...runtime import TaskScope
 from ...runtime.waiting.backoff import Backoff
 from ..formats.entry import decode_entry
-from ..formats.records import CONTROL
+from ..formats.kinds import is_content
 from ..formats.segment import SegmentMetadata
 from ..names.paths import INPROGRESS, LogPaths
 from ..names.windows import NEWEST
@@ -172,7 +172,7 @@ class Abandoned:
                     except BookieRequestError:
                         return None  # if only bookies that are down have it, recovery would fail too
                     flags = decode_entry(entry.data, enveloped=segment.enveloped).flags
-                    if flags is None or not all(each & CONTROL for each in flags):
+                    if flags is None or any(map(is_content, flags)):
                         return Hidden(segment.number, segment.ledger_id, entry_id)
         except (NoSuchEntryError, NoSuchLedgerError):
             pass

@@ -17,7 +17,7 @@ from ...errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamStateE
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.entry import decode_entry
-from ..formats.records import CONTROL
+from ..formats.kinds import is_content
 from ..formats.segment import SegmentMetadata
 from .ledgers import MAX_TRAILING_CONTROLS
 from .store import SegmentStore, start_sequence_id
@@ -95,7 +95,7 @@ async def _ended(
             last = decode_entry((await ledger.read_entry(entry_id)).data, enveloped=segment.enveloped)[-1]
             if entry_id == end:
                 last_txid = last.txid
-            if not last.flags & CONTROL:
+            if is_content(last.flags):
                 break
     return segment.complete(
         last_txid=last_txid,

@@ -23,8 +23,8 @@ from ..operations import Streams
 from ..reading.queries import last_record, sequence_id_before
 from ..reading.reader import StreamReader
 from ..reading.records import Record
-from ..reading.seek import find_offset_at_time
 from ..reading.starts import EARLIEST, SequenceId, StartAt, shown_time
+from ..reading.times import find_offset_at_time
 from ..rows.schema import StreamSchema
 from ..stream import Stream
 from ..writing.arguments import epoch_ms

@@ -56,7 +56,7 @@ async def start_offset(history: History, segments: Sequence[SegmentMetadata]) ->
     """Return a partition's log start offset, given its segments with known offsets. Reads at most one entry."""
     for segment in segments:
         if segment.truncation is not Truncation.TRUNCATED:
-            return segment.sequence_id + await history.records_before(segment, segment.first)
+            return segment.sequence_id + await history.cursor(segment).records_before(segment.first)
     return segments[-1].sequence_id + segments[-1].records if segments else 0
 
 
@@ -65,7 +65,7 @@ async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> i
     if not segments:
         return 0
     last = segments[-1]
-    return last.sequence_id + await history.records_before(last, last.following)
+    return last.sequence_id + await history.cursor(last).records_before(last.following)
 
 
 def epoch_of(ledger_id: int) -> int:

@@ -173,8 +173,8 @@ class KeyedPrograms:
         for segment in planned:
             records = {
                 member.sequence_id + each.position - 1: KeyedRecord.decode(each.payload)
-                async for member, _, stored in history.entries(segment, segment.first, tail=False)
-                for each in stored.users()
+                async for member, _, visible, _ in history.cursor(segment).entries(segment.first)
+                for each in visible
             }
             if self.checker.is_current(log, name):
                 offsets = range(segment.sequence_id, segment.sequence_id + segment.records)

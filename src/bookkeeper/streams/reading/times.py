@@ -1,0 +1,160 @@
+"""Finds records by their time, for Python readers, the broker and Spark (spec streams §9.1, broker §3).
+
+Times have no order. As in Kafka, a search finds the first visible record in stream order whose time is late enough.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from typing import NamedTuple
+
+from ...errors import NoSuchLedgerError
+from ..dlsn import DLSN
+from ..formats.keyed import decode_keyed, stamped_from
+from ..formats.kinds import CLOCK_TXIDS, record_time
+from ..formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..formats.stored import StoredRecords
+from ..names.windows import omits_newer
+from ..segments.store import segments_from
+from .history import History
+from .original import Originals, StillOpen
+from .segment_list import first_retained, has_gap, missing_ledger, retained, still_retained, with_offsets
+
+TimeOf = Callable[[int | None, int], int | None]
+"""Chooses a record's timestamp or its transaction id as its time, or neither."""
+
+
+class Timed(NamedTuple):
+    """A record that a search has found."""
+
+    position: DLSN
+    sequence_id: int
+    time: int
+
+
+class TimeSearch:
+    """Searches a stream for the first record whose time is at least `ms`.
+
+    Set `partition` for a Kafka client, whose request must not take longer as the stream grows. The search then skips
+    the records that were appended before `ms`, and raises `NoSuchLedgerError` if an open segment has no ledger.
+    """
+
+    def __init__(self, history: History, ms: int, time_of: TimeOf = record_time, *, partition: bool = False) -> None:
+        self._history = history
+        self._ms = ms
+        self._time_of = time_of
+        self._partition = partition
+        self._saw_records = self._saw_times = False
+
+    @property
+    def lacks_times(self) -> bool:
+        """Whether the search has passed records, and none of them had a time."""
+        return self._saw_records and not self._saw_times
+
+    async def first(self, segments: Sequence[SegmentMetadata]) -> Timed | None:
+        keyed = await self._history.keyed()
+        for segment in retained(segments):
+            try:
+                async with aclosing(self._matches(segment, keyed)) as matches:
+                    found = await anext(matches, None)
+            except NoSuchLedgerError:  # Java removes an empty segment by deleting its ledger first
+                if self._partition:
+                    raise
+                continue
+            if found is None:
+                continue
+            if not self._partition:
+                current = await self._history.segments()
+                if first_retained(current, found.position) > found.position:  # truncated meanwhile
+                    return await self.first(list(segments_from(current, segment.number)))
+            return found
+        return None
+
+    async def latest(self, segments: Sequence[SegmentMetadata]) -> Timed | None:
+        """Return the first of the records with the highest time."""
+        best, keyed = None, await self._history.keyed()
+        for segment in reversed(retained(segments)):
+            async with aclosing(self._matches(segment, keyed)) as matches:
+                async for found in matches:
+                    if best is None or found.time > best.time or found.position < best.position:
+                        best, self._ms = found, found.time
+        return best
+
+    async def _matches(self, segment: SegmentMetadata, keyed: bool) -> AsyncGenerator[Timed, None]:
+        self._saw_times |= bool(segment.status & PRODUCER_STATE)
+        start = await self._history.cursor(segment).time_start(self._ms, by_append_time=self._partition)
+        if start is None:
+            return
+        async with aclosing(_visible(self._history, segment, start)) as entries:
+            async for member, entry, records in entries:
+                self._saw_records = True
+                for index in self._candidates(records, keyed):
+                    timestamp = decode_keyed(records.payloads[index]).event_ms if keyed else None
+                    if (time := self._time_of(timestamp, records.txids[index])) is not None:
+                        self._saw_times = True
+                        if time >= self._ms:
+                            position = member.position_type(member.number, entry, records.slots[index])
+                            yield Timed(position, member.sequence_id + records.positions[index] - 1, time)
+
+    def _candidates(self, records: StoredRecords, keyed: bool) -> Sequence[int]:
+        """Return the indexes of the records that may match, to save decoding the others."""
+        if not (keyed and self._saw_times and self._ms >= 0):
+            return range(len(records))
+        return stamped_from(records.payloads, self._ms, or_unstamped=max(records.txids) >= self._ms)
+
+
+async def _visible(history: History, segment: SegmentMetadata, start: DLSN) -> Originals:
+    """Yield a segment's visible records by entry. Those that a concurrent truncation has deleted are skipped."""
+    try:
+        async with aclosing(history.cursor(segment).entries(start)) as entries:
+            async for member, entry, visible, _ in entries:
+                if visible:
+                    yield member, entry, visible
+                await asyncio.sleep(0)
+    except StillOpen:
+        return
+    except NoSuchLedgerError:
+        segments = await history.segments()
+        if (listed := still_retained(segments, segment)) is None:
+            return
+        if not listed.completed:
+            raise
+        if listed.first <= start:
+            raise missing_ledger(segments, segment) from None
+        async with aclosing(_visible(history, listed, listed.first)) as rest:
+            async for each in rest:
+                if each[0].number > segment.last_number:
+                    return
+                yield each
+
+
+async def find_offset_at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[int, int] | None:
+    """Return the sequence id and time of a partition's first visible record whose time is at least `ms`. `segments` are
+    those with offsets, and may have a gap."""
+    search = TimeSearch(history, ms, partition=True).first
+    if not has_gap(segments):
+        found = await search(segments)
+    else:
+        # Transaction ids never decrease, so if the first is a time, the later ones are too.
+        near = await history.at_txid(ms) if segments[0].first_txid in CLOCK_TXIDS else await history.segments()
+        if (found := await search(with_offsets(near))) is None and omits_newer(near):
+            found = await search(with_offsets(await history.segments()))
+    return None if found is None else (found.sequence_id, found.time)
+
+
+async def find_offset_at_latest_time(
+    history: History, segments: Sequence[SegmentMetadata], last_txid: int
+) -> tuple[int, int] | None:
+    """Return the offset and timestamp of the first visible record that has a partition's highest timestamp.
+
+    Brokers store the highest timestamp so far as the transaction id, so `last_txid` normally locates the record. If the
+    record was deleted or not written by a broker, the partition is scanned.
+    """
+    written = all(each.status & PRODUCER_STATE for each in segments[-1:])
+    if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
+        return found
+    segments = with_offsets(await history.segments()) if has_gap(segments) else segments
+    best = await TimeSearch(history, 0, partition=True).latest(segments)
+    return None if best is None else (best.sequence_id, best.time)
