@@ -92,6 +92,11 @@ CASES = {
     ),
     "aged": Case("aged", "operations on year-old streams against new ones", {"pairs": 5, "days": 365, "scale": 1.0}),
     "compaction": Case("compaction", "compacting a keyed stream, and reading it", {"scale": 1.0}),
+    "readers": Case(
+        "readers",
+        "CPU time of Python, Fetch and Spark reads, and of a search by time",
+        {"baseline": None, "pairs": 4, "scale": 1.0},
+    ),
     "kafka": Case("kafka.protocol", "our broker against Apache Kafka", {"pairs": 2, "seconds": 15.0, "warm": 150.0}),
     "broker": Case(
         "kafka.broker",
