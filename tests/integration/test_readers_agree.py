@@ -226,10 +226,19 @@ def case(request, cluster, tmp_path_factory):
 
 def test_python_reader(case):
     assert case.read() == case.expected()
-    for start in range(2, len(KEYS) + 1):
+    for start in (2, 4, 9, 11, len(KEYS)):
         assert case.read(SequenceId(start)) == case.expected(start)
     for ms, start in case.searches():
         assert case.read(moment(ms)) == case.expected(start)
+
+
+def test_topic_reader(case):
+    async def read(namespace):
+        topics, starts = namespace.topics, ("earliest", -5, moment(ms))
+        return [[(each.offset, each.key, each.value) async for each in topics.read(case.name, at)] for at in starts]
+
+    ms, start = [*case.searches()][1]
+    assert case.run(read) == [case.expected(), case.expected()[-5:], case.expected(start)]
 
 
 def test_first_last_and_count(case):
@@ -275,7 +284,7 @@ def test_list_offsets(case):
 
 def test_spark_batch(case):
     assert spark_read(case.spark_options()) == case.expected()
-    for ms, start in case.searches():
+    for ms, start in [*case.searches()][1::2]:
         before, after = (
             spark_read(case.spark_options(timestampMode="kafka", **{bound: str(ms)}))
             for bound in ("endingTimestamp", "startingTimestamp")

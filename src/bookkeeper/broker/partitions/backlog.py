@@ -42,6 +42,7 @@ class BatchCollector:
         """Whether records of the last entry were left out."""
         self._segment = read.segment
         self._keyed = read.keyed
+        self.visibility = read.visibility
         self._bounds = tuple(bound - read.segment.sequence_id + 1 for bound in read.visibility.bounds)
         self._codec = 0
         self._done: list[bytes] = []

@@ -100,6 +100,8 @@ class Log(PartitionReader):
             after, used = entry + len(entries), batches.add_entries(entries)
             entry, ahead.stored_share = entry + used, batches.stored_share
             ahead.keep((ledger_id, entry), entries[used:])
+            if not batches.visibility.shows(batches.offset):  # the next read skips the range, however long it is
+                break
             if sequential and after < stored.end:
                 largest = max(each.end - each.start for each in entries)  # a read returns at least one entry
                 size = max(ahead.read_size(max_bytes), largest)

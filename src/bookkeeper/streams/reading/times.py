@@ -56,8 +56,10 @@ class TimeSearch:
     async def first(self, segments: Sequence[SegmentMetadata]) -> Timed | None:
         keyed = await self._history.keyed()
         for segment in retained(segments):
+            if (start := await self._start(segment)) is None:
+                continue
             try:
-                async with aclosing(self._matches(segment, keyed)) as matches:
+                async with aclosing(self._matches(segment, start, keyed)) as matches:
                     found = await anext(matches, None)
             except NoSuchLedgerError:  # Java removes an empty segment by deleting its ledger first
                 if self._partition:
@@ -76,17 +78,19 @@ class TimeSearch:
         """Return the first of the records with the highest time."""
         best, keyed = None, await self._history.keyed()
         for segment in reversed(retained(segments)):
-            async with aclosing(self._matches(segment, keyed)) as matches:
+            if await self._start(segment) is None:
+                continue
+            async with aclosing(self._matches(segment, segment.first, keyed)) as matches:
                 async for found in matches:
                     if best is None or found.time > best.time or found.position < best.position:
                         best, self._ms = found, found.time
         return best
 
-    async def _matches(self, segment: SegmentMetadata, keyed: bool) -> AsyncGenerator[Timed, None]:
+    async def _start(self, segment: SegmentMetadata) -> DLSN | None:
         self._saw_times |= bool(segment.status & PRODUCER_STATE)
-        start = await self._history.cursor(segment).time_start(self._ms, by_append_time=self._partition)
-        if start is None:
-            return
+        return await self._history.cursor(segment).time_start(self._ms, by_append_time=self._partition)
+
+    async def _matches(self, segment: SegmentMetadata, start: DLSN, keyed: bool) -> AsyncGenerator[Timed, None]:
         async with aclosing(_visible(self._history, segment, start)) as entries:
             async for member, entry, records in entries:
                 self._saw_records = True
