@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -191,6 +192,18 @@ def test_imports_go_down_the_layers(modules):
         if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, package_of(*name))
     ]
     assert not upward, "\n".join(upward)
+
+
+def test_the_manual_lists_the_same_layers():
+    page = (ROOT.parents[1] / "docs/architecture.md").read_text()
+    listed = {name: int(layer) for layer, name in re.findall(r"(?m)^\| ([1-9]\d*) \| `(\w+)", page)}
+    assert listed == {name: layer for name, layer in LAYERS.items() if layer}
+
+
+def test_only_the_entry_points_of_streams_import_topics(modules):
+    inside = [module for module in modules if module.top == "streams"]
+    users = {module.name[2] for module in inside for _, name in module.imports if name[1:3] == ("streams", "topics")}
+    assert users == {"topics", "namespace", "tools"}
 
 
 def foreign_private_uses(modules):

@@ -21,6 +21,8 @@ READERS = {
     "streams/space.py": "which bytes count as expired or held, for display",
     "console/cluster.py": "the age of a scan, for display",
     "console/records.py": "turns an age that the user typed into a time",
+    "console/topic_records.py": "as `console/records.py`",
+    "streams/topics/producer.py": "a record's timestamp, as in Kafka's producers",
     "console/monitor.py": "the time axis of charts",
     "http_api/metrics/page.py": "when the process began, for display",
     "autorecovery/auditor.py": "when another auditor checked all ledgers; delays a check by one interval at most",

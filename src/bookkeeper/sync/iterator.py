@@ -140,8 +140,12 @@ class _Pump(Generic[T]):
 
 
 def _size_of(item: object) -> int:
-    """Return the bytes of an entry or an Arrow batch, without importing pyarrow; 0 for other items."""
-    size: int = len(item.data) if isinstance(item, LedgerEntry) else getattr(item, "nbytes", 0)
+    """Return the bytes of an entry, a record or an Arrow batch, without importing pyarrow; 0 for other items."""
+    if isinstance(item, LedgerEntry):
+        return len(item.data)
+    if isinstance(item, tuple):
+        return sum(len(field) for field in item if isinstance(field, bytes))
+    size: int = getattr(item, "nbytes", 0)
     return size
 
 
