@@ -15,7 +15,7 @@ from datetime import date
 from pathlib import Path
 
 from .jobs import COMPLETED, Job, may_start_spark, run_jobs, runs_alone
-from .plugin import NOT_REACHED, read_durations
+from .plugin import NOT_REACHED, read_causes, read_durations
 from .shards import DURATIONS, STATE, Durations, Rotation, by_file, function_of, shards_of
 
 ROOT = Path(__file__).parents[2]
@@ -179,6 +179,8 @@ def main():
         if options.record:
             record(stage, ran, options)
     total, passed = count(jobs), has_passed(jobs)
+    if causes := read_causes(scratch):
+        print("\n=== causes", causes, sep="\n")
     print("\n=== summary", *sorted((line for job in jobs for line in omissions(job)), reverse=True), sep="\n")
     for stage, seconds, counts in (*times, ("total", time.time() - options.started, total)):
         print(f"{stage:9}{seconds / 60:5.1f} min ", ", ".join(f"{state}: {number}" for state, number in counts.items()))

@@ -9,6 +9,7 @@ import pytest
 
 from .stages import STAGES, may_hold_quick_tests, stage_of
 
+CAUSES = ".causes"
 NOT_REACHED, NOT_FINISHED = "not reached", "not finished"
 
 
@@ -76,9 +77,18 @@ class Progress:
     def pytest_runtest_logreport(self, report):
         if report.when == "call" or not report.passed:
             self.outcomes[report.nodeid] = report.outcome
+        if report.failed:
+            errors = [line[:300] for line in report.longreprtext.splitlines() if line.startswith("E ")]
+            with self.path.with_name(self.path.name + CAUSES).open("a", errors="backslashreplace") as file:
+                print(report.nodeid, *errors[:8], report.longreprtext.rpartition("\n")[2][:300], sep="\n", file=file)
         ended = report.failed or report.when == "teardown"
         state = self.outcomes.get(report.nodeid, NOT_FINISHED) if ended else NOT_FINISHED
         self.write(state, report.nodeid, seconds=report.duration)
+
+
+def read_causes(directory):
+    """Return the errors of the tests that failed, for the end of a log whose middle may be cut."""
+    return "".join(path.read_text() for path in sorted(directory.glob(f"*{CAUSES}")))[:8000]
 
 
 def _events(path):

@@ -11,7 +11,7 @@ import pytest
 
 from .__main__ import ROOT, TARGETS, has_passed, omissions, run_target
 from .jobs import Job, next_job, run_jobs
-from .plugin import read_durations
+from .plugin import read_causes, read_durations
 
 RECORDS_ITS_CASES = """
 import pytest
@@ -146,3 +146,8 @@ def test_a_deployment_waits_for_the_machine_and_keeps_it_to_itself():
     assert next_job([deployment, other], []) is deployment
     assert next_job([deployment, other], [other]) is None
     assert next_job([other], [deployment]) is None
+
+
+def test_the_cause_of_a_failure_is_kept_for_the_summary(run):
+    run("def test_a(): raise OSError('disk on fire')")
+    assert "OSError: disk on fire" in read_causes(Path())
