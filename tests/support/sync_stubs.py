@@ -11,9 +11,9 @@ from functools import cache
 from pathlib import Path
 
 import bookkeeper.sync
-from bookkeeper.sync import derived
+from bookkeeper.sync import derived, kafka
 
-MODULES = (derived,)
+MODULES = (derived, kafka)
 
 
 @cache
