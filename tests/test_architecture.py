@@ -277,6 +277,20 @@ def test_there_are_no_import_cycles(modules):
         pytest.fail("import cycle: " + " -> ".join(reversed(cycle.args[1])))
 
 
+READ_INTERFACES = {
+    "broker/": set(),
+    "spark/streaming/": {"reading.cursor", "reading.history", "reading.ranges", "reading.seek", "stream.Stream"},
+}
+
+
+def test_the_broker_and_spark_leave_reading_to_the_cursor(modules):
+    """The broker reaches it through `streams.topics.partition_reader`."""
+    for folder, allowed in READ_INTERFACES.items():
+        names = [name for module in modules if module.path.startswith(folder) for _, name in module.imports]
+        inner = [name[2:4] for name in names if name[:2] == ("bookkeeper", "streams")]
+        assert {".".join(name) for name in inner if name[0] in ("reading", "names", "stream")} == allowed
+
+
 def test_functions_fit_on_a_screen(modules):
     too_long = [
         f"{module.path} {name}: {lines} lines"

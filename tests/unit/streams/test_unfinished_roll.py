@@ -18,6 +18,7 @@ from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
 from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.offsets import stream_offsets
+from tests.support.fake_bookie import FakeLedger
 
 
 async def append(writer, payloads):
@@ -120,6 +121,8 @@ async def first_is_lost(request, ns, bookies, monkeypatch):
         await left_open[0].close()
     _, ledger_id, newest = (each.ledger_id for each in await (await Stream.load(ns.context, "a")).history.segments())
     control = max(entry for bookie in bookies.bookies for entry in bookie.ledger(newest).entries)
+    # The ledgers left open would confirm the removed entries once they are idle.
+    monkeypatch.setattr(FakeLedger, "explicit_lac", property(lambda _: None, lambda *_: None), raising=False)
     for bookie in bookies.bookies:
         bookie.ledgers.pop(ledger_id, None)
         bookie.ledger(newest).entries.pop(control, None)
