@@ -42,6 +42,21 @@ groups:
           summary: "{{ $labels.instance }} cannot reach the metadata store"
           description: "Check the store and the network. Ledgers cannot be created, closed or repaired without it."
 
+      - alert: BookKeeperMetadataStoreFilling
+        expr: max by (job, member) (cluster_metadata_bytes / cluster_metadata_quota_bytes) >= 0.7
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "etcd at {{ $labels.member }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "At the quota it refuses all changes. `bookkeeper doctor` names the largest users and prints the remedy."
+
+      - alert: BookKeeperMetadataStoreAlarm
+        expr: max by (job, alarm) (cluster_metadata_alarm) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "etcd has the alarm {{ $labels.alarm }}"
+          description: "No ledger, segment or topic can be created. `bookkeeper doctor` prints the remedy."
+
       - alert: BookKeeperMetadataBackupOverdue
         expr: max by (job) (cluster_backup_age_seconds and cluster_backup_overdue == 1)
         for: 5m

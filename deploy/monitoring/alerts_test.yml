@@ -486,3 +486,29 @@ tests:
             exp_annotations:
               summary: "A consumer has fetched an offset outside the log on k1"
               description: "It may have missed deleted records. The broker's log names them."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_metadata_bytes{job="bookkeeper",instance="b1",member="http://e1:2379"}
+        values: 69+0x4 70+0x9
+      - series: cluster_metadata_quota_bytes{job="bookkeeper",instance="b1",member="http://e1:2379"}
+        values: 100+0x14
+      - series: cluster_metadata_alarm{job="bookkeeper",instance="b1",alarm="NOSPACE"}
+        values: 0+0x9 1+0x4
+    alert_rule_test:
+      - {alertname: BookKeeperMetadataStoreFilling, eval_time: 5m, exp_alerts: []}
+      - alertname: BookKeeperMetadataStoreFilling
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, member: "http://e1:2379"}
+            exp_annotations:
+              summary: "etcd at http://e1:2379 uses 70% of its quota"
+              description: "At the quota it refuses all changes. `bookkeeper doctor` names the largest users and prints the remedy."
+      - {alertname: BookKeeperMetadataStoreAlarm, eval_time: 9m, exp_alerts: []}
+      - alertname: BookKeeperMetadataStoreAlarm
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper, alarm: NOSPACE}
+            exp_annotations:
+              summary: "etcd has the alarm NOSPACE"
+              description: "No ledger, segment or topic can be created. `bookkeeper doctor` prints the remedy."

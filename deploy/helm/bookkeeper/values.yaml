@@ -1,6 +1,8 @@
 # Required: the image that you built from deploy/Dockerfile and pushed.
 image: ""
 # Required, such as zk+hierarchical://zookeeper:2181/ledgers or etcd://etcd:2379/ledgers.
+# The chart runs no store. With its defaults etcd keeps every old version and fills up, so start it with:
+#   --auto-compaction-retention 5m --quota-backend-bytes 8589934592 --snapshot-count 10000
 metadataServiceUri: ""
 # Required: an existing Secret, mounted at /etc/bookkeeper-secrets. It needs the keys admin.token and read-only.token
 # for the HTTP API, and can also hold key stores and JAAS files.

@@ -20,6 +20,7 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
 from ..metadata.rebalance_status import read_status
 from ..metadata.restores import RestoreRecords
+from ..metadata.space import HasQuota
 from ..types import BookieId
 from .misplacement import Misplacement
 from .replicas import replicas_left
@@ -39,6 +40,8 @@ async def inspect_cluster(
     if snapshot.initialised:
         await inspect_ledgers(client, snapshot, visit, progress)
         snapshot.drop_finished_refills()
+    if isinstance(driver := client.context.driver.unwrapped, HasQuota) and any(s.needs_action for s in snapshot.space):
+        snapshot.usage = await driver.estimate_usage()
     return snapshot
 
 
@@ -48,8 +51,8 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot = Snapshot(initialised=await driver.admin.exists(), now_ms=runtime.wall_ms())
     if not snapshot.initialised:
         return snapshot
-    if isinstance(driver, HasMembers):
-        snapshot.members = await driver.check_members()
+    if isinstance(driver, HasMembers) and isinstance(driver, HasQuota):
+        snapshot.members, snapshot.space = await asyncio.gather(driver.check_members(), driver.check_space())
     snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value

@@ -17,6 +17,7 @@ from ..metadata.bookie_records import DiskReport
 from ..metadata.members import Members
 from ..metadata.rebalance_status import RebalanceStatus
 from ..metadata.restores import HoldStatus
+from ..metadata.space import Space, Usage
 from ..types import BookieId
 
 EXAMPLES = 5
@@ -146,6 +147,10 @@ class Snapshot:
     """The suspension of garbage collection after a restore of the metadata store, if one is in effect."""
     backups: BackupSummary = field(default_factory=BackupSummary)
     members: Members = field(default_factory=Members)
+    space: list[Space] = field(default_factory=list)
+    """The database of each etcd member that responds."""
+    usage: Usage = field(default_factory=Usage)
+    """The largest users of that space. They are read only if it is short."""
     rebalance: RebalanceStatus | None = None
     """The status of the latest `rebalance --apply`."""
     rebalancing: bool = False

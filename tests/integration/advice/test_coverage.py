@@ -19,6 +19,8 @@ WITHOUT_COMMAND = {
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
+    "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
+    "etcd-alarm",
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",

@@ -35,6 +35,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.members import Members
 from bookkeeper.metadata.rebalance_status import RebalanceStatus
 from bookkeeper.metadata.restores import Hold, HoldStatus
+from bookkeeper.metadata.space import Space
 from bookkeeper.quorum.distribution import Distribution, quorum_coverage
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
@@ -191,6 +192,9 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "no-backup": (replace(SOUND, backups=BackupSummary()), Severity.NOTE),
     "backup-failing": (replace(SOUND, backups=BackupSummary(BACKUPS, 5, failing=(BACKUPS,))), Severity.WARNING),
     "etcd-member-down": (replace(SOUND, members=Members(3, {"a:2379": "no response"})), Severity.WARNING),
+    "etcd-filling": (replace(SOUND, space=[Space("a", 1, 1, 100), Space("b", 70, 1, 100)]), Severity.WARNING),
+    "etcd-full": (replace(SOUND, space=[Space("a", 1, 1, 100, alarms=("NOSPACE",))]), Severity.DANGER),
+    "etcd-alarm": (replace(SOUND, space=[Space("a", 1, 1, 100, alarms=("CORRUPT",))]), Severity.DANGER),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

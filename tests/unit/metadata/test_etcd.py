@@ -383,6 +383,8 @@ async def test_passwords(tmp_path):
         assert await driver.is_available()  # a stale token is no outage
         await driver.tree.create("/after-rotation", b"x")
         assert await driver.check_members() == Members(voters=1)
+        assert [(each.size > 0, each.quota_known) for each in await driver.check_space()] == [(True, True)]
+        assert (await driver.estimate_usage()).complete
         for uri, settings, message in (
             (server.uri, {}, "user name is empty"),
             (server.uri, {"etcdUser": "bk", "etcdPassword": "wrong"}, "authentication failed"),
@@ -405,6 +407,8 @@ async def test_tls_and_client_certificates(tmp_path):
         await driver.tree.create("/a", bytes(1_000_000))
         assert (await anext(watch)).data == bytes(1_000_000)
         assert await driver.check_members() == Members(voters=1)
+        assert [(each.size > 0, each.quota_known) for each in await driver.check_space()] == [(True, True)]
+        assert (await driver.estimate_usage()).complete
         for settings, message in (
             ({}, "requires TLS"),
             ({"etcdCaFile": pki.ca}, "etcdCertFile"),

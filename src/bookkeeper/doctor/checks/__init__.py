@@ -9,10 +9,12 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, clocks, disks, ledgers, machines, members, repair, settings
+from . import backups, bookies, clocks, disks, ledgers, machines, members, quota, repair, settings
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
+    quota.etcd_alarm,
+    quota.etcd_space,
     ledgers.metadata_restored,
     ledgers.restore_suspected,
     ledgers.unreadable,

@@ -17,8 +17,10 @@ from ...metadata.api import MetadataDriver, Mode
 from ...metadata.backup_status import read_backup_summary
 from ...metadata.orphan_counts import OrphanCounts, read_counts
 from ...metadata.rebalance_status import read_status
+from ...metadata.space import HasQuota
 from ...runtime import Runtime, TaskScope
 from .exposition import Exposition
+from .quota import QuotaGauges
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +40,18 @@ class ClusterGauges:
         self._due = -math.inf
         self._snapshot: Snapshot | None = None
         self._orphans: dict[str, OrphanCounts] = {}
+        self._quota = QuotaGauges(runtime, tasks)
 
     async def refresh(self, driver: MetadataDriver) -> None:
+        if isinstance(driver, HasQuota):
+            self._quota.refresh(driver)
         if (self._reading is None or self._reading.done()) and self._runtime.now() >= self._due:
             self._reading = self._tasks.spawn(self._read(driver), name="cluster gauges")
             await asyncio.wait([self._reading], timeout=WAIT_SECONDS)
 
     def clear(self) -> None:
         """Discard the values: this process is not the auditor, or has lost the store."""
+        self._quota.clear()
         if self._reading is not None:
             self._reading.cancel()
         self._snapshot, self._due = None, -math.inf
@@ -69,6 +75,7 @@ class ClusterGauges:
             self._snapshot, self._due = snapshot, now + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (now - started))
 
     def export(self, out: Exposition) -> None:
+        self._quota.export(out)
         snapshot = self._snapshot
         if snapshot is None:
             return

@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 DEFAULT_PORT = 2379
+MAX_METRICS_BYTES = 4 << 20
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
 _DENIED = ("permission denied", "authentication failed", "user name is empty")
 
@@ -129,17 +130,41 @@ class Connection:
         self._fail_over(channel, reason)
         raise ServiceUnavailable(reason, maybe_applied=write and sent)
 
+    @property
+    def url(self) -> str:
+        """The current member's address, as `etcdctl` takes it."""
+        host, port = self._address()
+        return f"{'https' if self.tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
+
+    async def metrics(self) -> str:
+        """Return the current member's response to `GET /metrics`, or as much of it as arrives."""
+        page = bytearray()
+        with suppress(OSError, ConfigurationError):
+            tls = _tls(self._conf)  # the context of `self.tls` selects HTTP/2
+            async with asyncio.timeout(self._timeout / 2):  # leaves the caller time to do without
+                reader, writer = await asyncio.open_connection(*self._address(), ssl=tls.current() if tls else None)
+                try:
+                    writer.write(f"GET /metrics HTTP/1.0\r\nHost: {self._hosts[self._index]}\r\n\r\n".encode())
+                    while len(page) < MAX_METRICS_BYTES and (data := await reader.read(1 << 16)):
+                        page += data
+                finally:
+                    writer.transport.abort()
+        return page.decode(errors="replace").rpartition("\n")[0]
+
+    def _address(self) -> tuple[str, int]:
+        host, port = self._hosts[self._index], str(DEFAULT_PORT)
+        if ":" in host and not host.endswith("]"):
+            host, _, port = host.rpartition(":")
+        return host.strip("[]"), int(port)
+
     def _current(self) -> Channel:
         if self._tasks.closed:
             raise ServiceUnavailable("the metadata driver is closed")
         if self._channel is None:
-            host, port = self._hosts[self._index], str(DEFAULT_PORT)
-            if ":" in host and not host.endswith("]"):
-                host, _, port = host.rpartition(":")
             context = self.tls.current() if self.tls else None
             if context is not None:
                 context.set_alpn_protocols(["h2"])
-            self._channel = Channel(host.strip("[]"), int(port), ssl=context)
+            self._channel = Channel(*self._address(), ssl=context)
         return self._channel
 
     def _fail_over(self, channel: Channel, reason: str) -> None:
@@ -178,7 +203,7 @@ class Connection:
         text = f"etcd at {host}: {error.message}"
         if "database space exceeded" in text:
             remedy = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
-            return QuotaExceeded(f"{text}; {remedy}", maybe_applied=write)
+            return QuotaExceeded(f"{text}; {remedy}. `bookkeeper doctor` prints the commands", maybe_applied=write)
         if "requested lease not found" in text:
             return SessionLost(f"{text}; the session has expired")
         if any(part in text for part in ("request is too large", "too many operations", "message larger than max")):

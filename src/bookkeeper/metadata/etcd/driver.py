@@ -10,12 +10,14 @@ from ...runtime import Runtime
 from ..formats.layout import ETCD
 from ..members import Members
 from ..records.driver import RecordDriver
+from ..space import Space, Usage
 from ..uri import ServiceUri
 from .commit import tree_limits
 from .connection import Connection
 from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
 from .members import PROBE_SECONDS, MemberProbe
+from .space import estimate_usage
 from .store import EtcdStore
 
 RETRY_TIMEOUTS = 3
@@ -49,6 +51,7 @@ class EtcdDriver(RecordDriver):
             store_mark_time=store_mark_time,
             limits=tree_limits(store.layout),
         )
+        self._store = store
         self.tls = connection.tls
         connection.on_disconnect = self._link.session.disconnected
         self.ids = EtcdIds(self._link, store, self._counter_went_back)
@@ -67,3 +70,9 @@ class EtcdDriver(RecordDriver):
 
     async def check_members(self) -> Members:
         return await self._members.check(self._link.pin.instance_id)
+
+    async def check_space(self) -> list[Space]:
+        return await self._members.space()
+
+    async def estimate_usage(self) -> Usage:
+        return await estimate_usage(self._store.connection, self._store.layout)

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from ...errors import MetadataError
 from ..members import Members
+from ..space import Space
 from .connection import Connection
 from .messages import MEMBER_LIST, RANGE
+from .space import read_space
 
 PROBE_SECONDS = 5.0
 """Independent of `zkTimeout`, so that a member that hangs cannot make the console's poll time out."""
@@ -26,9 +29,24 @@ class MemberProbe:
         self._key = key
         self._connections: dict[str, Connection] = {}
 
+    def _open(self) -> None:
+        self._connections = self._connections or {host: self._connect([host]) for host in self._hosts}
+
+    async def space(self) -> list[Space]:
+        """Return the space of each address that responds in time."""
+
+        async def read(connection: Connection) -> Space | None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_SECONDS):
+                    return await read_space(connection, self._key)
+            return None
+
+        self._open()
+        return [*filter(None, await asyncio.gather(*map(read, self._connections.values())))]
+
     async def check(self, instance_id: str | None) -> Members:
         """Read the instance id at each address, and list the members at one that has `instance_id`."""
-        self._connections = self._connections or {host: self._connect([host]) for host in self._hosts}
+        self._open()
         errors = await asyncio.gather(*(self._read_error(host, instance_id) for host in self._connections))
         failures = {host: error for host, error in zip(self._connections, errors, strict=True) if error}
         for connection in (each for host, each in self._connections.items() if host not in failures):

@@ -20,7 +20,7 @@ _MESSAGES = {
     "Header": "revision=3:int64",
     "KeyValue": "key=1:bytes mod_revision=3:int64 version=4:int64 value=5:bytes lease=6:int64",
     "RangeRequest": "key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 keys_only=8:bool",
-    "RangeResponse": "header=1:Header kvs=2:KeyValue[] more=3:bool",
+    "RangeResponse": "header=1:Header kvs=2:KeyValue[] more=3:bool count=4:int64",
     "PutRequest": "key=1:bytes value=2:bytes lease=3:int64",
     "DeleteRequest": "key=1:bytes range_end=2:bytes",
     "RequestOp": "range=1:RangeRequest put=2:PutRequest delete=3:DeleteRequest txn=4:TxnRequest",
@@ -38,6 +38,9 @@ _MESSAGES = {
     "Empty": "",
     "Member": "name=2:string peer_urls=3:string[] is_learner=5:bool",
     "MemberListResponse": "members=2:Member[]",
+    "StatusResponse": "size=3:int64 in_use=9:int64 quota=12:int64",
+    "Alarm": "kind=2:int32",
+    "AlarmResponse": "alarms=2:Alarm[]",
     "AuthenticateRequest": "name=1:string password=2:string",
     "AuthenticateResponse": "token=2:string",
 }
@@ -70,6 +73,9 @@ GRANT = _method("Lease/LeaseGrant", "GrantRequest", "LeaseResponse")
 KEEP_ALIVE = _method("Lease/LeaseKeepAlive", "Id", "LeaseResponse")
 REVOKE = _method("Lease/LeaseRevoke", "Id", "LeaseResponse")
 MEMBER_LIST = _method("Cluster/MemberList", "Empty", "MemberListResponse")
+STATUS = _method("Maintenance/Status", "Empty", "StatusResponse")
+ALARM = _method("Maintenance/Alarm", "Empty", "AlarmResponse")
+"""The empty request lists all alarms."""
 AUTHENTICATE = _method("Auth/Authenticate", "AuthenticateRequest", "AuthenticateResponse")
 
 

@@ -8,18 +8,21 @@ The session is renewed every third of its timeout. Three things can go wrong:
   outage of the store must not stop bookies.
 - The store reports that the session has ended. LOST is reported once: to session listeners, then registrations, then
   locks and leadership. A new session is started, and the owners recreate their records.
+
+A full store refuses new sessions. The driver then opens without one, so that it can read, and keeps trying.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope, TimerHandle
 from ..api import SessionEvent
 from ..listeners import Listeners
-from .store import RecordStore, Table, Transaction
+from .store import RecordStore, StoreRefused, Table, Transaction
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +69,8 @@ class SessionKeeper:
         self._awake = asyncio.Event()
         """Set to renew at once."""
         self._suspended = False
+        self._refusal: StoreRefused | None = None
+        """The reason why the store refused the latest attempt to start a session."""
         self._expiry: TimerHandle | None = None
         self._ephemerals: dict[EphemeralRecord, None] = {}
         self._abandoned: list[EphemeralRecord] = []
@@ -77,7 +82,8 @@ class SessionKeeper:
         self.registration_listeners: Listeners[[]] = Listeners()
 
     async def open(self) -> None:
-        await self._start()
+        with suppress(StoreRefused):
+            await self._start()
         self._scope.spawn(self._keep(), name="keep")
 
     async def close(self) -> None:
@@ -98,10 +104,14 @@ class SessionKeeper:
 
     async def live(self) -> int:
         """Return the session id, waiting while a new session is being started. Raises `ServiceUnavailable`."""
+        if self._refusal is not None:
+            self.wake()
         try:
             async with asyncio.timeout(self.timeout):
                 await self._started.wait()
         except TimeoutError:
+            if self._refusal is not None:
+                raise StoreRefused(f"cannot start a session: {self._refusal}") from None
             raise ServiceUnavailable("there is no session with the metadata store") from None
         if not self._current:
             raise ServiceUnavailable("the metadata driver is closed")
@@ -174,7 +184,12 @@ class SessionKeeper:
 
     async def _start(self) -> None:
         sent = self._runtime.now()
-        self._current = await self._store.start_session(self.timeout)
+        try:
+            self._current = await self._store.start_session(self.timeout)
+        except MetadataError as error:
+            self._refusal = error if isinstance(error, StoreRefused) else None
+            raise
+        self._refusal = None
         self._started.set()
         self._suspended = True  # so that CONNECTED is reported
         self._confirmed(sent)
@@ -189,7 +204,9 @@ class SessionKeeper:
 
     def _set_suspended(self, reason: str) -> None:
         if not self._suspended:
-            log.warning("the metadata store is not responding: %s", reason)
+            log.warning(
+                "the metadata store %s: %s", "refuses a session" if self._refusal else "is not responding", reason
+            )
             self._suspended = True
             if self._current:
                 self.listeners.notify(SessionEvent.SUSPENDED)
