@@ -2,7 +2,7 @@
 
 | Stream | History |
 |---|---|
-| `plain/0` | A topic with default settings, which gains a segment every two hours |
+| `plain/0` | A topic with default settings, which has a segment for every two hours, as release 0.4.0 left it |
 | `table/0` | A compacted topic. Each segment has one key that never changes again, as in a table of customers |
 | `archive/0` | A topic whose segments are offloaded and deleted after a day |
 | `unmerged` | A stream to which a Spark sink adds a segment every two hours |

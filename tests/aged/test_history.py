@@ -7,6 +7,7 @@ import pytest
 
 from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import encode_batch
+from bookkeeper.streams.topics import Topics
 
 from . import direct
 from .cluster import Cluster, State
@@ -56,6 +57,7 @@ def test_topic_segments_equal_those_of_a_broker(empty):
     batches = []
 
     async def produce(cluster):
+        await Topics(cluster.ns).configure("plain", lambda _: {"segment.ms": str(direct.ROLL_MS)})
         await cluster.start_broker()
         for roll in range(SEGMENTS):
             batches.append(topic_batch(roll, cluster.runtime.wall_ms()))

@@ -90,6 +90,7 @@ COMMAND_ROWS = [
         "user delete", "a --force", prepare=lambda cluster, _: cluster.command("user", "set", "a", stdin="secret\n")
     ),
     command("metadata backup", "{file}", grows=Grows("it copies the record of every ledger and segment", 4)),
+    command("metadata upgrade", "--force", grows=Grows("its search for namespaces visits offload records", 1)),
     command("metadata resume-gc", "--force"),
     command("doctor", codes=(0, 1), grows=every_ledger("checks the replicas of")),
     command("losses", grows=every_ledger("checks the replicas of")),

@@ -17,6 +17,7 @@ from bookkeeper.streams.topics.members import LEVEL
 from bookkeeper.testing import EmbeddedCluster
 from tests.chaos.process import until
 from tests.long.process import ROOT
+from tests.support.formats import forget_format_level
 
 from .kills import COMMAND, Program
 
@@ -104,6 +105,7 @@ async def old_brokers(tmp_path, commit):
     async with AsyncExitStack() as stack:
         uri = stack.enter_context(EmbeddedCluster(3)).uri
         client = await stack.enter_async_context(bookkeeper.connect(uri))
+        await forget_format_level(client)
         namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client, create=True))
         upgrade = Upgrade(stack, tmp_path, uri, namespace)
         await upgrade.start(0, "old"), await upgrade.start(1, "old")

@@ -255,6 +255,7 @@ async def enable_merging_and_name_the_file_kind(cluster, load):
         return all(stream.segments[0].merged for stream in streams)
 
     await cluster.command("new", "stream", "enable-merging", "--force")
+    await cluster.command("new", "metadata", "upgrade", "--force")
     cluster.programs["ingest"] += "-o", "fileKind=deliveries"
     await load.replace("ingest")
     await load.until(has_merged, "the compacted topic to merge")

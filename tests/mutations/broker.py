@@ -8,6 +8,7 @@ from bookkeeper.broker.groups import coordinator
 from bookkeeper.broker.partitions import appender, partition, producers
 from bookkeeper.streams.producer_state import StoredProducers
 from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.topics import lists
 
 from .registry import mutation, returning
 from .searches import Seeds
@@ -72,3 +73,12 @@ def a_broker_without_bookies_keeps_its_partitions(monkeypatch):
 @mutation(Seeds("broker", violation="full disks"))
 def groups_have_no_priority(monkeypatch):
     monkeypatch.setattr(StreamLedgers, "prioritised", lambda self, high_priority: self)
+
+
+@mutation(Seeds("broker", violation="the ACLs are"))
+def a_list_keeps_the_parts_that_it_has_read(monkeypatch):
+    async def read_parts(tree, path, head, known, read=lists.read_parts):
+        head, parts = await read(tree, path, head, known)
+        return head, {**parts, **known} if path.endswith("/acls") else parts
+
+    monkeypatch.setattr(lists, "read_parts", read_parts)

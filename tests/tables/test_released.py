@@ -4,12 +4,14 @@ import json
 import os
 import re
 import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from deltalake import DeltaTable
 
+import bookkeeper.sync
 from bookkeeper import KeyedRecord
 from tests.support.tables import query, rows
 from tests.support.waiting import wait_until
@@ -28,6 +30,20 @@ def released(tmp_path_factory):
     source = subprocess.check_output(["git", "archive", "54a07ed4", "src"], cwd=Path(__file__).parents[2])
     subprocess.run(["tar", "-x"], input=source, cwd=folder, check=True)
     return os.environ | {"PYTHONPATH": str(folder / "src")}
+
+
+@pytest.fixture(scope="module")
+def uri(cluster, released):
+    """A namespace whose topic list the release has started, so that it keeps that release's formats."""
+    create = "-m", "bookkeeper", "topic", "create", "first", "--uri", cluster.uri, "--namespace", "/released"
+    subprocess.run([sys.executable, *create], env=released, check=True)
+    return f"distributedlog-{cluster.uri}?namespace=/released"
+
+
+@pytest.fixture(scope="module")
+def namespace(uri):
+    with bookkeeper.sync.open_namespace(uri) as opened:
+        yield opened
 
 
 def described(pipeline):

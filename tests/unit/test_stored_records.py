@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import zlib
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -15,7 +16,7 @@ from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
 from bookkeeper.broker.cluster.membership import ProducerIds
-from bookkeeper.metadata import backup_status, lost_entries, orphan_counts, rebalance_status
+from bookkeeper.metadata import backup_status, format_level, lost_entries, orphan_counts, rebalance_status
 from bookkeeper.metadata.bookie_records import BookieRecords, DiskReport, MachineRecord, Witness, cluster_directory
 from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
@@ -29,7 +30,7 @@ from bookkeeper.streams.names.paths import LogPaths
 from bookkeeper.streams.publishing import marker, staging
 from bookkeeper.streams.retention import mark, offloaded
 from bookkeeper.streams.segments.intents import Intent
-from bookkeeper.streams.topics import acls, credentials, members, tables, topic
+from bookkeeper.streams.topics import acls, credentials, lists, members, parts, tables, topic, topic_list
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster
 
@@ -49,7 +50,9 @@ async def driver():
 @pytest.fixture
 def namespace(driver):
     runtime = SimpleNamespace(now=lambda: 0.0, wall_ms=lambda: 0, uuid=lambda: "u")
-    return SimpleNamespace(path="/ns", context=SimpleNamespace(tree=driver.tree, runtime=runtime))
+    store = SimpleNamespace(tree=driver.tree, cluster_directory=lambda: cluster_directory(driver))
+    client = SimpleNamespace(context=SimpleNamespace(driver=store))
+    return SimpleNamespace(path="/ns", context=SimpleNamespace(tree=driver.tree, runtime=runtime, client=client))
 
 
 @pytest.fixture
@@ -320,6 +323,20 @@ async def test_backup_status(driver):
         b'"max_age_seconds": 1500, "error": "full"}'
     )
     assert await backup_status.read_statuses(driver) == {"0123abcd": status}
+
+
+async def test_lists_in_parts(driver, namespace):
+    await format_level.mark_new_cluster(driver)
+    assert await stored(driver, f"{await cluster_directory(driver)}/formats") == b'{"v": 1, "level": 1}'
+    assert parts.encode_head({"2f-0": b""}) == b'{"v":3,"parts":{"2f-0":"47DEQpj8"}}'
+    await topic_list.TopicList(namespace).update(lambda _: asyncio.sleep(0, {"t": topic.Topic("t", "i", 2, (1, 3))}))
+    await lists.LargeTable(namespace, "node-ids").update(lambda _: asyncio.sleep(0, {"t": 7}))
+    for name, data in {
+        "topics/0c-0": b'{"topics":{"t":["i",2,[-1,-1],{},"created","ready"]},"v":1}',
+        "topics/0c-1": b'{"v":1,"leaders":[[1,3]]}',
+        "node-ids/0c-0": b'{"rows":{"t":[1,7]},"v":1}',
+    }.items():
+        assert zlib.decompress(await stored(driver, f"/ns/.kafka/parts/{name}")) == data
 
 
 async def test_acls(driver, namespace):

@@ -1,12 +1,19 @@
-"""`Admin.cluster`: identifies, creates and tests a cluster."""
+"""`Admin.cluster`: identifies, creates, upgrades and tests a cluster."""
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
 
-from ..errors import AlreadyExistsError, StoreTimeout
+from ..client.arguments import wrong_type
+from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout
 from ..metadata.api import Mode
+from ..metadata.bookie_records import cluster_directory
+from ..metadata.format_level import create_cluster, raise_format_level
+from ..streams.names.discovery import find_namespaces
+from ..streams.opening import open_namespace
+from ..streams.topics.upgrade import check_upgrade, upgrade_namespace
 from ..types import BookieId
 from .context import Operations, check_range, operation
 from .sanity import try_ledger
@@ -43,7 +50,7 @@ class ClusterStatus:
 
 
 class Cluster(Operations):
-    """Identifies, creates and tests the cluster."""
+    """Identifies, creates, upgrades and tests the cluster."""
 
     @operation
     async def identity(self) -> ClusterIdentity:
@@ -74,12 +81,36 @@ class Cluster(Operations):
     @operation
     async def create(self) -> ClusterIdentity:
         """Create a cluster in an empty store; connect with `metadata_only`. Raises `AlreadyExistsError`."""
-        created, found = await self._driver.admin.init_new_cluster(), await self.identity()
+        created, found = await create_cluster(self._driver), await self.identity()
         if not created:
             raise AlreadyExistsError(
                 f"there is a cluster at {found.uri} already (instance id {found.instance_id}); nothing was changed"
             )
         return found
+
+    @operation
+    async def upgrade(self, *, namespaces: Sequence[str] = ()) -> tuple[str, ...]:
+        """Switch the running cluster to this release's formats for good, and return the namespaces that were converted.
+
+        Brokers, jobs and tools up to release 0.4.0 then fail when they read topics, ACLs or users. `namespaces` adds
+        those that a search of the store does not find, by path or address. Run it again after an interruption.
+
+        Raises `OldBrokerError`, and changes nothing, while a broker of such a release is registered.
+        """
+        if not isinstance(namespaces, list | tuple) or not all(isinstance(each, str) for each in namespaces):
+            wrong_type("namespaces", "a list of paths or addresses", namespaces)
+        client, tree, opened = self._context.client, self._driver.tree, []
+        async with AsyncExitStack() as stack:
+            for where in sorted({*await find_namespaces(tree), *namespaces}):
+                try:
+                    opened.append(await stack.enter_async_context(open_namespace(where, client=client)))
+                except ConfigurationError:  # it belongs to another cluster
+                    if where in namespaces:
+                        raise
+            for namespace in opened:
+                await check_upgrade(namespace)
+            await raise_format_level(tree, await cluster_directory(self._driver))
+            return tuple([each.path for each in opened if await upgrade_namespace(each)])
 
     @operation
     async def test(

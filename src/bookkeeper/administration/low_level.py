@@ -17,6 +17,7 @@ from ..errors import (
     UnsafeOperationError,
 )
 from ..metadata.api import ANY, CheckKind
+from ..metadata.format_level import mark_new_cluster
 from ..metadata.formats.cookie import parse_cookie
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.waiting.rate_limit import RateLimit
@@ -68,6 +69,7 @@ class LowLevel(Operations):
         await self._verify(expected)
         await self._driver.admin.prepare_format()
         await self._driver.admin.format()
+        await mark_new_cluster(self._driver)
         return await Cluster(self._context).identity()
 
     @operation

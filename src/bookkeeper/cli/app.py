@@ -87,7 +87,7 @@ SUBJECTS = {
         "losses": CommandInfo(
             "losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."
         ),
-        "metadata": CommandInfo("metadata", "app", "Create, back up and restore a cluster's metadata."),
+        "metadata": CommandInfo("metadata", "app", "Create, upgrade, back up and restore a cluster's metadata."),
         "disks": CommandInfo("disks", "app", "Add, remove and restore the disks of a stopped bookie."),
         "config": CommandInfo("config", "app", "Check a bookie's settings, or change them while it runs."),
         "shell": CommandInfo(

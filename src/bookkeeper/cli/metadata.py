@@ -16,10 +16,11 @@ from ..administration.backup.operations import RestoreResult
 from ..runtime import Runtime
 from ..runtime.disk.files import RealFiles
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
-from .options import Commands, duration_option
+from .options import Commands, ForceOption, duration_option
 from .output import (
     EXIT_USAGE,
     cli_errors,
+    confirm,
     counted,
     execute,
     fail,
@@ -32,7 +33,7 @@ from .session import Access, administer, check_address, stoppable
 from .settings import ClusterOptions
 from .shell.cluster import initnewcluster
 
-app = Commands("Create, back up and restore a cluster's metadata.")
+app = Commands("Create, upgrade, back up and restore a cluster's metadata.")
 
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file, or a directory of backups.")]
 EveryOption = Annotated[
@@ -50,6 +51,27 @@ NamespacesOption = Annotated[
 ]
 
 app.command("init")(initnewcluster)
+
+
+@app.command("upgrade")
+def upgrade_command(
+    cluster: ClusterOptions,
+    namespaces: Annotated[
+        list[str] | None,
+        typer.Option("--namespace", metavar="PATH", help="Also convert this nested or remote namespace. Repeatable."),
+    ] = None,
+    force: ForceOption = False,
+) -> None:
+    """Switch a running cluster that release 0.4.0 or earlier created to this release's formats, for good.
+
+    Those releases then cannot read topics, ACLs or users, so upgrade all brokers, applications, jobs and tools first.
+    Run it again after an interruption. A new cluster does not need it.
+    """
+    uri = cluster.target()
+    confirm(f"Switch {uri} to formats that release 0.4.0 and earlier cannot read?", force)
+    for path in administer(cluster, lambda admin: admin.cluster.upgrade(namespaces=namespaces or ()), Access.ADMIN):
+        print_line(f"converted namespace {path}")
+    print_line(f"{uri} has this release's formats")
 
 
 @app.command("backup")

@@ -30,6 +30,7 @@ from ..config import BOOKIE_KEYS, ENVIRONMENT_PREFIXES, ServerConfiguration, Sto
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver, Mode
+from ..metadata.format_level import create_cluster
 from ..properties import escape
 from ..runtime import Runtime
 from ..runtime.ports import HOST, free_port, is_free
@@ -149,7 +150,7 @@ class LocalCluster:
         driver = self._driver()
         try:
             await driver.open(create=True)
-            await driver.admin.init_new_cluster()
+            await create_cluster(driver)
         finally:
             await driver.close()
         for bookie in self.bookies:

@@ -223,6 +223,7 @@ class Cluster(Operations):
     is_available = blocking(AsyncCluster.is_available)
     status = blocking(AsyncCluster.status)
     create = blocking(AsyncCluster.create)
+    upgrade = blocking(AsyncCluster.upgrade)
     test = blocking(AsyncCluster.test)
 
 

@@ -608,6 +608,9 @@ class Cluster(Operations):
         """Return the auditor, the state of repair, and the number of bookies in each state."""
     def create(self, *, timeout: float | None = None) -> ClusterIdentity:
         """Create a cluster in an empty store; connect with `metadata_only`. Raises `AlreadyExistsError`."""
+    def upgrade(self, *, namespaces: Sequence[str] = (), timeout: float | None = None) -> tuple[str, ...]:
+        """Switch the running cluster to this release's formats for good, and return the namespaces that were
+        converted."""
     def test(
         self,
         *,

@@ -16,6 +16,7 @@ from ..client.client import connect
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError, IllegalOpError, IncorrectParameterError
 from ..metadata import open_driver
+from ..metadata.format_level import create_cluster
 from ..peers import open_peers
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
@@ -219,7 +220,7 @@ class EmbeddedCluster:
         driver = open_driver(self.uri, RealRuntime())
         try:
             await driver.open(create=True)
-            await driver.admin.init_new_cluster()
+            await create_cluster(driver)
         finally:
             await driver.close()
 

@@ -12,7 +12,7 @@ PERMITTED = [
     ("Configurations", r".*/(retention.ms|min.insync.replicas)/(config_source 5 [34]|is_default .*)", ""),
     (
         "Configurations",
-        r".*/(segment.ms/value 7200000|flush.messages/value 1|flush.ms/value 0|file.delete.delay.ms/value 86400000) .*",
+        r".*/(flush.messages/value 1|flush.ms/value 0|file.delete.delay.ms/value 86400000) .*",
         "",
     ),
     ("Configurations", r".*error_code (0|3) 40", "'3000000000'"),

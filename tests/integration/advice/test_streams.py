@@ -17,6 +17,7 @@ from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.topics import Topics
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
+from tests.support.formats import forget_format_level
 from tests.support.waiting import until
 from tests.unit.streams.test_orphans import leave_ledger
 
@@ -83,6 +84,15 @@ async def test_a_namespace_of_an_earlier_release_merges_after_one_command(op, ns
     await op.gone("merging-disabled")
     await op.run("stream maintain")
     assert (len((await ns.info("s")).segments), await records(ns, "s")) == (2, ENTRIES[:3])
+
+
+@follows("formats-outdated")
+async def test_a_cluster_of_an_earlier_release_gets_the_current_formats(op, ns):
+    await forget_format_level(ns.client)
+    topic = await Topics(ns).create("t")
+    await (await op.advice("formats-outdated")).run("metadata upgrade")
+    await op.gone("formats-outdated")
+    assert await Topics(ns).list() == [topic]
 
 
 @follows("partition-ends-in-gap")

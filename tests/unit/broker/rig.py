@@ -6,6 +6,7 @@ import inspect
 import logging
 
 from bookkeeper.broker.errors import Code
+from bookkeeper.metadata.format_level import mark_new_cluster
 from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.simulation import Simulation
@@ -106,7 +107,7 @@ def batch_of(*values, producer=(-1, -1, -1)):
     return encode_batch([each if isinstance(each, KafkaRecord) else KafkaRecord(each) for each in values], producer)
 
 
-def simulated(brokers=1, bookies=3, seconds=600, seed=1, **settings):
+def simulated(brokers=1, bookies=3, seconds=600, seed=1, old_formats=False, **settings):
     """Run an async test with a `Rig` as its first argument. Settings have underscores for dots."""
 
     def decorate(test):
@@ -123,6 +124,8 @@ def simulated(brokers=1, bookies=3, seconds=600, seed=1, **settings):
             async def main():
                 cluster = SimulatedBrokers(sim, brokers, {k.replace("_", "."): v for k, v in settings.items()})
                 namespace = await namespace_on(sim, CLIENT)
+                if not old_formats:
+                    await sim.on(CLIENT, mark_new_cluster(namespace.client.context.driver.unwrapped))
                 await cluster.start()
                 await sim.on(CLIENT, test(Rig(sim, cluster, namespace), **fixtures))
 

@@ -71,7 +71,7 @@ async def test_empty_hosts_and_malformed_ranges_are_refused(k):
 
 @pytest.mark.parametrize("open_by_default", [False, True])
 def test_an_upgrade_grants_nothing_until_a_range_is_added_again(open_by_default):
-    @simulated(allow_everyone_if_no_acl_found=open_by_default, **ON)
+    @simulated(old_formats=True, allow_everyone_if_no_acl_found=open_by_default, **ON)
     async def run(k):
         allow, other = (acl(f"read topic {name}", host="10.0.0.0/8") for name in "ab")
         denials = acl("-read topic c", host="10.0.0.0/8"), acl("-read topic d", host="10.0.0.0/33")
@@ -93,7 +93,7 @@ def test_an_upgrade_grants_nothing_until_a_range_is_added_again(open_by_default)
     run()
 
 
-@simulated(allow_everyone_if_no_acl_found=True, **ON)
+@simulated(old_formats=True, allow_everyone_if_no_acl_found=True, **ON)
 async def test_ranges_are_refused_while_a_broker_would_ignore_them(k):
     old = await k.register_old_broker("0.3.0")
     ranged, plain = acl("-read topic", host="10.0.0.0/8"), acl("read topic")

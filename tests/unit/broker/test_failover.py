@@ -75,7 +75,7 @@ async def test_the_end_of_an_epoch_includes_records_that_another_leader_may_have
 
 
 @pytest.mark.parametrize("returns", [True, False])
-@simulated(brokers=0)
+@simulated(old_formats=True, brokers=0)
 async def test_older_brokers_are_excluded_once_all_are_upgraded_or_long_gone(k, returns, monkeypatch):
     async def is_excluded():
         await asyncio.sleep(20)

@@ -68,7 +68,7 @@ async def test_deleting_the_topic_deletes_all_its_streams(k):
     assert await k.topics.list() == []
 
 
-@simulated()
+@simulated(old_formats=True)
 async def test_older_brokers_prevent_growth_and_are_then_kept_out(k):
     await serve_stream(k)
     old = await k.register_old_broker("0.3.0")
@@ -83,7 +83,7 @@ async def test_older_brokers_prevent_growth_and_are_then_kept_out(k):
     assert await is_fenced(k)
 
 
-@simulated()
+@simulated(old_formats=True)
 async def test_older_clients_cannot_take_the_stream_for_every_partition(k):
     await serve_stream(k)
     await grow(k, 2)

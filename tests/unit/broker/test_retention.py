@@ -176,7 +176,7 @@ def test_stream_policy_shows_inherited_limits_and_only_retention_options_end_tha
     run()
 
 
-@simulated(log_retention_check_interval_ms=1000)
+@simulated(old_formats=True, log_retention_check_interval_ms=1000)
 async def test_an_empty_cleanup_policy_keeps_every_record(k):
     await k.ns.set_policy(StreamPolicy(auto(max_age=1)))
     await k.create(cleanup_policy="", retention_ms=1000, segment_ms=1000)

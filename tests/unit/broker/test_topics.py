@@ -89,7 +89,7 @@ async def test_configurations_change_only_the_policy_groups_that_they_name(k):
     resource = {"resource_type": 2, "resource_name": "t", "configs": [{"name": "max.message.bytes", "value": "100"}]}
     await k.call("AlterConfigs", resources=[resource])
     configs = await configs_of(k)
-    assert [configs[name] for name in ("cleanup.policy", "segment.ms", "retention.ms")] == ["delete", "7200000", "-1"]
+    assert [configs[name] for name in ("cleanup.policy", "segment.ms", "retention.ms")] == ["delete", "604800000", "-1"]
     assert await k.send(bytes(100)) == "MESSAGE_TOO_LARGE"
     assert await alter(k, 0, "retention.ms", "1", topic="missing") is Code.UNKNOWN_TOPIC_OR_PARTITION
     assert (await configs_of(k, "1", kind=4))["listeners"] == "PLAINTEXT://k1:9092"
@@ -215,7 +215,7 @@ async def test_an_interrupted_operation_spares_a_stream_that_got_records_meanwhi
     assert (await k.ns.count("t/2"), await k.ns.policy("t/2")) == (1, StreamPolicy())
 
 
-@simulated()
+@simulated(old_formats=True)
 async def test_a_growth_records_the_end_of_all_acknowledged_records(k):
     await k.create()
     for total in 2, 3:

@@ -24,7 +24,8 @@ from ...errors import StreamMetadataError
 from ...metadata.formats.backup import BackupError, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
 from ...runtime import Runtime
 from ...streams.names.paths import IDENTIFIER
-from ...streams.topics.topic import DIRECTORY, OFFSETS_TOPIC, decode_topics
+from ...streams.topics.topic import OFFSETS_TOPIC
+from ...streams.topics.topic_list import topics_in
 from .rotation import belongs_to_rotation
 
 LONGEST_LINE = 128 * 1024 * 1024
@@ -114,9 +115,9 @@ def verify(file: BinaryIO) -> BackupInfo:
             namespaces.append(line.path)
         elif isinstance(line, TreeNode) and line.path.endswith(f"/{IDENTIFIER}"):
             counts["streams"] += 1
-        elif isinstance(line, TreeNode) and line.path == f"{line.namespace}/{DIRECTORY}/topics":
+        elif isinstance(line, TreeNode):
             with suppress(StreamMetadataError):  # a newer format is restored all the same
-                counts["topics"] += len(decode_topics(line.data, line.path).keys() - {OFFSETS_TOPIC})
+                counts["topics"] += len(topics_in(line.namespace, line.path, line.data).keys() - {OFFSETS_TOPIC})
     assert isinstance(line, End)
     return BackupInfo(
         header.instance_id, header.time_ms, line.sha256, tuple(namespaces), skipped_namespaces=(), **counts

@@ -41,7 +41,9 @@ from ...streams.publishing.marker import State as PublishState
 from ...streams.publishing.marker import decode_marker
 from ...streams.publishing.staging import SINKS
 from ...streams.segments.intents import INTENTS
-from ...streams.topics.topic import DIRECTORY, decode_topics
+from ...streams.topics.parts import copy_list, is_head, parts_directory
+from ...streams.topics.topic import DIRECTORY, Topic
+from ...streams.topics.topic_list import topics_in
 from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
 ROUNDS = 5
@@ -188,16 +190,16 @@ class _NamespaceCopy:
         return [root for root in gone if not self._streams[root].nodes or segments(root) & copied]
 
     async def _topic_list(self) -> Nodes:
-        node = await self._tree.get(self._topics, fresh=True)
-        return {} if node is None else {self._topics: node}
+        return await copy_list(self._tree, self._topics)
+
+    def _topics_of(self, nodes: Nodes) -> dict[str, Topic]:
+        return {name: each for path in nodes for name, each in topics_in(self._path, path, nodes[path].data).items()}
 
     def _changed_topics(self, before: Nodes, after: Nodes) -> tuple[list[str], list[str]]:
         """Compare two topic lists. Return the root nodes of the streams whose topic was changed or deleted, and of
         those that were not yet in service in the first."""
         try:
-            old, new = (
-                decode_topics(each[self._topics].data, self._topics) if each else {} for each in (before, after)
-            )
+            old, new = self._topics_of(before), self._topics_of(after)
         except StreamMetadataError:  # a newer format is backed up all the same
             return [], []
         outdated: list[str] = []
@@ -249,7 +251,7 @@ class _NamespaceCopy:
 
     async def _read_shared(self) -> Nodes:
         """Read the nodes that concern no single stream, and those that deleted streams have left behind."""
-        taken = {self._topics, self._sinks}
+        taken = {self._topics, parts_directory(self._topics), self._sinks}
         for root, stream in self._streams.items():
             paths, life = stream.paths, stream.nodes[root].write_id
             taken |= {paths.truncation(life), paths.offload(life), settings_path(self._path, paths.name)}
@@ -262,6 +264,10 @@ class _NamespaceCopy:
         owners = {LogPaths(self._path, name).root: path for path, name in names.items()}
         for root in await read_nodes(self._tree, owners):  # a new stream of that name must not inherit them
             del nodes[owners[root]]
+        for path in [
+            path for path in nodes if parent_of(path) == parent_of(self._topics) and is_head(nodes[path].data)
+        ]:
+            nodes |= await copy_list(self._tree, path)  # a list's parts must be of one moment
         return nodes
 
 

@@ -27,8 +27,9 @@ from ...runtime.tasks import first_completed
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ...streams.topics.catalog import MAX_ATTEMPTS, Topics
 from ...streams.topics.configs import largest_record
+from ...streams.topics.lists import LargeTable, formats_upgraded
 from ...streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
-from ...streams.topics.tables import Rows, Table
+from ...streams.topics.tables import NODE_IDS, Rows, Table
 from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic
 from ...streams.topics.topic import State as TopicState
 from ..errors import Code, KafkaError, StartConflictError
@@ -98,7 +99,7 @@ class Cluster:
         """The assignment epoch that belongs to the leaders in `topics`."""
         self._level = LEVEL
         """The lowest feature level among the running brokers."""
-        self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
+        self._node_ids = LargeTable(namespace, NODE_IDS)
         self._reading_factors = asyncio.Lock()
         self._namespace = namespace
         self._tree = namespace.context.tree
@@ -394,7 +395,7 @@ class Cluster:
             return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment_epoch < 0
 
         await self._until(is_due)
-        known = set((await self._node_ids.read()).values())
+        known = set() if await formats_upgraded(self._namespace) else set((await self._node_ids.read()).values())
         with suppress(TimeoutError):
             async with asyncio.timeout(ABSENT_SECONDS):
                 await self._until(lambda: not is_due() or known <= self.brokers.keys())

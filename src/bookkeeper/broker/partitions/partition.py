@@ -25,6 +25,7 @@ from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
 from ...streams.topics.partition_writer import PartitionWriter
+from ...streams.topics.rolling import with_rolling
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ...streams.topics.topic import State as TopicState
 from ..cluster.membership import Cluster, ProducerIds, repeat
@@ -43,6 +44,9 @@ MAX_WAITING_BYTES = 32 << 20
 
 SETTINGS_SECONDS = 1.0
 """Refused batches cause at most one read of a stream's codec and schema in this time."""
+
+POLICY_SECONDS = 3600.0
+"""How often a writer's rolling follows the stream's and the namespace's policy. Less than a new writer's `roll_age`."""
 
 UNWRITABLE_SECONDS = 60.0
 """How long a failed write counts in the metrics if no other write follows."""
@@ -295,11 +299,18 @@ class Partition:
     async def _follow_policy(self, writer: PartitionWriter) -> None:
         """Keep applying the topic's segment size and age limits to the open writer as they change. Reopening the writer
         instead would need a new segment, and enough bookies for a full ensemble."""
+        if not self.topic.configs:  # the writer's own policy serves until then, which spares a takeover the read
+            await self._until_policy_is_due()
         while True:
             self._reconfigured.clear()
-            if self.topic.configs:
-                writer.set_rolling(await self._shared.cluster.catalog.policy(self.topic, self.index))
-            await self._reconfigured.wait()
+            policy = await self._shared.cluster.catalog.policy(self.topic, self.index)
+            writer.set_rolling(with_rolling(self.topic, policy))
+            await self._until_policy_is_due()
+
+    async def _until_policy_is_due(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLICY_SECONDS):
+                await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
         """Wait until the writer must be reopened because the stream's record format or row schema has changed. The

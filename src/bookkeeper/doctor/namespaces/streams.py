@@ -19,7 +19,7 @@ from ...streams.topics.catalog import Topics
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .orphans import orphan_findings
-from .topics import topic_findings
+from .topics import topic_findings, whole_lists
 
 TIMEOUT_SECONDS = 60.0
 
@@ -44,6 +44,7 @@ async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: boo
                     if gaps := await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace)):
                         found.append(_missing_last_records(path, gaps))
                     found += await _merging_disabled(namespace)
+                    found += await whole_lists(namespace)
     except (BookKeeperError, TimeoutError) as error:
         found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
     return found

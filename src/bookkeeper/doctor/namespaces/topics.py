@@ -17,6 +17,7 @@ from ...streams.topics.members import read_brokers
 from ...streams.topics.offsets import Lag, groups_lag
 from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
 from ...streams.topics.topic import State as TopicState
+from ...streams.topics.upgrade import lists_of
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .serving import serving_findings
@@ -55,6 +56,24 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
         what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
         found.append(Finding("streams-unchecked", Severity.NOTE, what))
     return found
+
+
+async def whole_lists(namespace: Namespace) -> list[Finding]:
+    """Report the lists that each change rewrites whole, because the cluster has not switched to the current formats."""
+    stored = {each.path: (await each.load())[1] for each in lists_of(namespace)}
+    if not (sizes := {path: each.size for path, each in stored.items() if each.size and not each.split}):
+        return []
+    largest = max(sizes, key=sizes.__getitem__)
+    return [
+        Finding(
+            "formats-outdated",
+            Severity.NOTE,
+            f"{namespace.path} has the formats of release 0.4.0, so each change of {largest} rewrites all its "
+            f"{sizes[largest]:,} bytes",
+            "once no broker, application, job or tool of that release or an earlier one uses the cluster, run "
+            "`bookkeeper metadata upgrade`",
+        )
+    ]
 
 
 def _command(words: str, path: str) -> str:

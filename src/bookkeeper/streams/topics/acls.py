@@ -18,8 +18,8 @@ from ...record_format import RecordFormat, Style
 from ..operations import Streams
 from .errors import OldBrokerError, TopicError, TopicLimitError
 from .hosts import is_range, parse_range
+from .lists import Keyed, SharedList
 from .members import old_brokers
-from .tables import SharedValue
 from .topic import DIRECTORY
 
 CLUSTER_NAME = "kafka-cluster"
@@ -205,7 +205,7 @@ class Acls:
     def __init__(self, namespace: Streams) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/acls"
         self._namespace = namespace
-        self._record = _AclRecord(namespace.context.tree, self.path, StoredAcls())
+        self._record = AclList(namespace)
         self._updating = asyncio.Lock()
 
     async def read(self) -> frozenset[Acl]:
@@ -288,7 +288,18 @@ _FORMAT = RecordFormat(
 )
 
 
-class _AclRecord(SharedValue[StoredAcls]):
+class AclList(SharedList[StoredAcls]):
+    """The stored form of a namespace's ACLs."""
+
+    def __init__(self, namespace: Streams) -> None:
+        super().__init__(namespace, "acls", StoredAcls())
+
+    def _rows(self, value: StoredAcls) -> Keyed:
+        return {acl: acl in value.confirmed for acl in value.acls}
+
+    def _value(self, rows: Keyed) -> StoredAcls:
+        return StoredAcls(frozenset(rows), frozenset(acl for acl, confirmed in rows.items() if confirmed))
+
     def _parse(self, data: bytes) -> StoredAcls:
         with _FORMAT.decoding(data, self.path) as stored:
             if (stored.v == 2) != (stored.ranges is not None):
@@ -298,10 +309,11 @@ class _AclRecord(SharedValue[StoredAcls]):
 
     def _encode(self, value: StoredAcls) -> bytes:
         ranges = _to_rows(value.confirmed) or None
-        data = _FORMAT.encode(_Stored(2 if ranges else 1, _to_rows(value.acls - value.confirmed), ranges))
-        if len(data) > MAX_BYTES:
+        return _FORMAT.encode(_Stored(2 if ranges else 1, _to_rows(value.acls - value.confirmed), ranges))
+
+    def _check_size(self, value: StoredAcls) -> None:
+        if len(self._encode(value)) > MAX_BYTES:
             raise TopicLimitError(f"the ACLs would exceed {MAX_BYTES:,} bytes: replace literal names by prefixes")
-        return data
 
 
 def _from_rows(by_principal: _Rows) -> frozenset[Acl]:

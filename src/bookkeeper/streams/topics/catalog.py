@@ -1,6 +1,6 @@
 """Creates, changes and deletes topics, and registers (*adopts*) existing streams as topics (spec broker §2).
 
-One metadata record, updated by compare-and-set, lists all topics. An operation notes its planned change there, changes
+One stored list, updated by compare-and-set, has all topics. An operation notes its planned change there, changes
 the streams, and then marks the topic ready. Any process may complete an interrupted operation with `finish`.
 
 A process can pause between any two steps, so its plan may be out of date. It therefore rereads the topic list after
@@ -19,8 +19,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import compress, count, takewhile
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
-from ...metadata.tree import Check, Node, Operation, Write
+from ...errors import NoSuchRecord, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
+from ...metadata.format_level import UPGRADE_COMMAND
+from ...metadata.tree import Check, Operation
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..names.namespaces import NamespaceSettings
@@ -51,8 +52,9 @@ from .errors import (
     TopicNotFoundError,
 )
 from .growth import Growths
+from .lists import Contents, LargeTable
 from .members import exclude_old_brokers, lowest_level
-from .tables import Rows, Table
+from .tables import FACTORS, Rows
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
     NO_LEADER,
@@ -62,10 +64,9 @@ from .topic import (
     State,
     Topic,
     check_topic_name,
-    decode_topics,
-    encode_topics,
     is_topic_name,
 )
+from .topic_list import TopicList
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +74,7 @@ ONLY_PARTITION_0 = "topic %s has several partitions, and readers of the stream o
 
 MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000
-"""For all topics of a namespace. The rest of ZooKeeper's limit of 1 MB is for longer node ids."""
+"""The stored size of all topics, which one transaction can then write. The rest of ZooKeeper's 1 MB is for node ids."""
 
 MAX_REPLICAS = 16
 
@@ -99,15 +100,15 @@ class Topics:
     """The topics of a namespace. All calls raise `StreamMetadataError` and the errors of the metadata store."""
 
     def __init__(self, namespace: Streams) -> None:
-        self.path = f"{namespace.path}/{DIRECTORY}/topics"
-        self.factors = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
+        self._list = TopicList(namespace)
+        self.path = self._list.path
+        self.factors = LargeTable(namespace, FACTORS)
         """The declared replication factors by topic id."""
         self.growths = Growths(namespace)
         self._namespace = namespace
         self._context = namespace.context
         self._tree = namespace.context.tree
         self._runtime = namespace.context.runtime
-        self._decoded: tuple[bytes, Mapping[str, Topic]] = (b"", {})
         self._updating = asyncio.Lock()
 
     # --- reading ---
@@ -127,13 +128,7 @@ class Topics:
 
     async def stored(self) -> Mapping[str, Topic]:
         """Read the stored topic list, including the offsets topic and topics that are being created or deleted."""
-        return self._decode(await self._tree.get(self.path, fresh=True))
-
-    def _decode(self, node: Node | None) -> Mapping[str, Topic]:
-        data = b"" if node is None else node.data
-        if data != self._decoded[0]:
-            self._decoded = data, decode_topics(data, self.path)
-        return self._decoded[1]
+        return await self._list.read()
 
     async def find(self, names: Sequence[str]) -> builtins.list[Topic]:
         """Look up topics by name, omitting unknown ones. A plain stream that can serve as a topic is included."""
@@ -200,12 +195,12 @@ class Topics:
         first, so that a new topic is never visible without its factor."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
-                node = await self._tree.get(self.path, fresh=True)
-                old = self._decode(node)
+                node, stored = await self._list.load()
+                old = stored.value
                 new = {name: topic for name, topic in {**old, **change(old)}.items() if topic is not None}
                 if new == old:
                     return old
-                _check_limits(old, new)
+                _check_limits(old, contents := await self._list.encoded(stored, new))
                 if dry_run:
                     return new
                 if node is None:
@@ -214,13 +209,11 @@ class Topics:
                 guard = [*await along(old, new)] if along else []
                 if factors:
                     await self._store_factors(factors)
-                    table = await self._tree.get(self.factors.path, fresh=True)
-                    if table is None or not factors.items() <= self.factors.decode(table).items():
+                    table, declared = await self.factors.load()
+                    if table is None or not factors.items() <= declared.value.items():
                         continue  # another process pruned them, because their topic is not listed yet
                     guard.append(Check(self.factors.path, table.version))
-                with suppress(RecordChanged, NoSuchRecord):
-                    await self._tree.commit([*guard, Write(self.path, data := encode_topics(new), node.version)])
-                    self._decoded = data, new
+                if await self._list.store(node, stored, contents, guard):
                     return new
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
 
@@ -271,7 +264,8 @@ class Topics:
             configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
         topic = self._new(name, partitions, configs)
         factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
-        stale, found = await self._survey(stored := await self.stored(), [name])
+        _, listed = await self._list.load()
+        stale, found = await self._survey(stored := listed.value, [name])
         if found:
             raise TopicExistsError(f"topic {name} already exists as a stream")
 
@@ -283,7 +277,7 @@ class Topics:
                 raise TopicExistsError(f"topic {name} {'is still being deleted' if deleting else 'already exists'}")
             return {name: topic}
 
-        _check_limits(stored, {**stored, **change(stored)})
+        _check_limits(stored, await self._list.encoded(listed, {**stored, **change(stored)}))
         await self._check_unused(topic)
         if topic.requests_compaction and not dry_run:
             topic = replace(topic, compaction_enabled=await self._prepare_compaction(name))
@@ -339,8 +333,8 @@ class Topics:
         guard: builtins.list[Check] = []
 
         async def change(factors: Rows) -> Rows:
-            node = await self._tree.get(self.path, fresh=True)
-            ids = {each.id for each in self._decode(node).values()}
+            node, stored = await self._list.load()
+            ids = {each.id for each in stored.value.values()}
             guard[:] = [Check(self.path, node.version)] if node is not None and factors.keys() - ids else []
             return {**{key: value for key, value in factors.items() if key in ids}, **declared}
 
@@ -609,8 +603,9 @@ def _finished(topic: Topic, result: Topic | None, topics: Mapping[str, Topic]) -
     return {topic.name: result and replace(result, leaders=topics[topic.name].leaders[: len(result.leaders)])}
 
 
-def _check_limits(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> None:
+def _check_limits(old: Mapping[str, Topic], contents: Contents[Mapping[str, Topic]]) -> None:
     """Raise `TopicLimitError` if added topics, partitions or configurations make the stored topic list too large."""
+    new = contents.value
     grown = (
         name not in old or len(topic.leaders) > len(old[name].leaders) or topic.configs != old[name].configs
         for name, topic in new.items()
@@ -620,5 +615,6 @@ def _check_limits(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> None:
         return
     if (total := sum(len(topic.leaders) for topic in new.values())) > MAX_PARTITIONS:
         raise TopicLimitError(f"a namespace holds at most {MAX_PARTITIONS} partitions, not {total}; delete topics")
-    if len(encode_topics(new)) > MAX_RECORD_BYTES:
-        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; delete topics")
+    if contents.size > MAX_RECORD_BYTES:
+        remedy = "delete topics" if contents.split else f"delete topics, or run `{UPGRADE_COMMAND}`"
+        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; {remedy}")

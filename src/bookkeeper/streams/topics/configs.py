@@ -23,10 +23,14 @@ LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 LARGEST_RECORD = 5_000_000
 """A record's size limit: uncompressed, with key, headers and 12 bytes. It fits the default `nettyMaxFrameSizeBytes`."""
 
+TOPIC_ROLL_AGE = 7 * 86400.0
+STREAM_ROLL_AGE = 7200.0
+"""The default of `WritePolicy`, and up to release 0.4.0 also that of topics."""
+
 NUMBERS = {
     "retention.ms": (-1, -1, MAX_LONG),
     "retention.bytes": (-1, -1, MAX_LONG),
-    "segment.ms": (1, 7_200_000, MAX_LONG),
+    "segment.ms": (1, int(TOPIC_ROLL_AGE * 1000), MAX_LONG),
     "segment.bytes": (1024, 1 << 30, MAX_LONG),
     "max.message.bytes": (0, 1_048_588, MAX_LONG),
     "message.timestamp.after.max.ms": (0, 3_600_000, MAX_LONG),
@@ -296,6 +300,9 @@ def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPo
     """Return a partition's stream policy, combining topic configs, stream settings and namespace defaults."""
     own = with_compaction(topic, upgraded_settings(topic, own))
     policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
+    stored_default = ROLLING & configs.keys() and not configs.get("segment.ms")
+    if stored_default and policy.write is not None and policy.write.roll_age == STREAM_ROLL_AGE:  # by release 0.4.0
+        policy = replace(policy, write=replace(policy.write, roll_age=TOPIC_ROLL_AGE))
     if policy.retention is None or policies.RETENTION not in own or not has_retention(topic):
         return policy
     retention = policy.retention

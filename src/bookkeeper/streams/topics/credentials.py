@@ -17,8 +17,7 @@ from ...metadata.tree import Check
 from ...record_format import RecordFormat, Style
 from ..operations import Streams
 from .errors import TopicError, TopicLimitError
-from .tables import SharedValue
-from .topic import DIRECTORY
+from .lists import Keyed, SharedList
 
 HASHES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 """The hash function of each mechanism."""
@@ -90,11 +89,11 @@ _FORMAT = RecordFormat(
 )
 
 
-class Credentials(SharedValue[ByUser]):
+class Credentials(SharedList[ByUser]):
     """The credentials of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
 
     def __init__(self, namespace: Streams) -> None:
-        super().__init__(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/credentials", {})
+        super().__init__(namespace, "credentials", {})
         self._updating = asyncio.Lock()
 
     async def update(self, change: Callable[[ByUser], Awaitable[ByUser]], guard: Sequence[Check] = ()) -> ByUser:
@@ -120,9 +119,17 @@ class Credentials(SharedValue[ByUser]):
             (name, mechanism, iterations, _base64(salt), _base64(stored_key), _base64(server_key))
             for (name, mechanism), (iterations, salt, stored_key, server_key) in sorted(value.items())
         ]
-        if len(data := _FORMAT.encode(_Stored(rows))) > MAX_BYTES:
+        return _FORMAT.encode(_Stored(rows))
+
+    def _rows(self, value: ByUser) -> Keyed:
+        return value
+
+    def _value(self, rows: Keyed) -> ByUser:
+        return dict(sorted(rows.items()))
+
+    def _check_size(self, value: ByUser) -> None:
+        if len(self._encode(value)) > MAX_BYTES:
             raise TopicLimitError(f"the users' credentials would exceed {MAX_BYTES:,} bytes: delete unused users")
-        return data
 
 
 def _base64(value: bytes) -> str:

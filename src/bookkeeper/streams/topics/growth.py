@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from typing import NamedTuple
 
 from ...errors import BookKeeperError, StreamMetadataError
@@ -15,8 +16,8 @@ from ...record_format import RecordFormat, Style
 from ..errors import StreamEmptyError
 from ..operations import Streams
 from ..stream import Stream
-from .tables import SharedValue
-from .topic import DIRECTORY, Topic
+from .lists import Keyed, OrderedList
+from .topic import Topic
 
 log = logging.getLogger(__name__)
 
@@ -33,18 +34,27 @@ class _Record(NamedTuple):
 _FORMAT = RecordFormat(_Record, "growths of topics", Style.COMPACT, StreamMetadataError)
 
 
-class Growths(SharedValue[_Record]):
+class Growths(OrderedList[_Record]):
     """The growths of a namespace's topics."""
 
     def __init__(self, namespace: Streams) -> None:
-        super().__init__(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/growths", _Record([]))
-        self._namespace = namespace
+        super().__init__(namespace, "growths", _Record([]))
 
     def _parse(self, data: bytes) -> _Record:
         return _FORMAT.decode(data, self.path)
 
     def _encode(self, value: _Record) -> bytes:
         return _FORMAT.encode(value)
+
+    def _rows(self, value: _Record) -> Keyed:
+        rows, counts = {}, Counter[str]()
+        for topic_id, ends in value.growths:
+            counts[key := f"{topic_id}/{len(ends)}"] += 1  # a growth that was interrupted is recorded again
+            rows[f"{key}/{counts[key]}"] = ends
+        return rows
+
+    def _value(self, rows: Keyed) -> _Record:
+        return _Record([(key.partition("/")[0], ends) for key, ends in rows.items()])
 
     async def of(self, topic: Topic) -> list[list[int]]:
         """Return each partition's next offset at each growth of a topic."""

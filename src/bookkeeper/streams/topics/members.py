@@ -16,8 +16,15 @@ SEQUENCE_DIGITS = 10
 VERSION_FENCE = "this-namespace-needs-a-release-after-0.2.0"
 """An empty record among the registrations. Release 0.2.0 cannot parse it, and prints its name in the error."""
 
-_FENCES = {1: (VERSION_FENCE, "0.2.0"), 2: ("this-namespace-needs-a-release-after-0.3.0", "0.3.0 or older")}
+_FENCES = {
+    1: (VERSION_FENCE, "0.2.0"),
+    2: ("this-namespace-needs-a-release-after-0.3.0", "0.3.0 or older"),
+    3: ("this-namespace-needs-a-release-after-0.4.0", "0.4.0 or older"),
+}
 """For each feature level: the record that keeps brokers below it from starting, and their releases."""
+
+FORMATS_LEVEL = 3
+"""The feature level from which brokers read lists in parts."""
 
 LEVEL = 3
 """The feature level that brokers of this release register (`Node.level`)."""

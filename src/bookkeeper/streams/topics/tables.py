@@ -18,6 +18,8 @@ MAX_ATTEMPTS = 100
 
 Rows = Mapping[str, int]
 
+FACTORS, NODE_IDS = "replication-factors", "node-ids"
+
 
 T = TypeVar("T")
 
@@ -77,14 +79,22 @@ class _Table(NamedTuple):
 _FORMAT = RecordFormat(_Table, "table", error=StreamMetadataError)
 
 
+def decode_table(data: bytes, path: str) -> Rows:
+    return _FORMAT.decode(data, path).rows
+
+
+def encode_table(rows: Rows) -> bytes:
+    return _FORMAT.encode(_Table(rows))
+
+
 class Table(SharedValue[Rows]):
-    """An ordered map of names to integers, such as brokers' node ids."""
+    """A small ordered map of names to integers. One that can grow is a `lists.LargeTable`."""
 
     def __init__(self, tree: RecordTree, path: str) -> None:
         super().__init__(tree, path, {})
 
     def _parse(self, data: bytes) -> Rows:
-        return _FORMAT.decode(data, self.path).rows
+        return decode_table(data, self.path)
 
     def _encode(self, value: Rows) -> bytes:
-        return _FORMAT.encode(_Table(value))
+        return encode_table(value)

@@ -3,6 +3,7 @@ writer appends directly to the streams that store the topic.
 
 Further producers write to a second topic, which is deleted and created again, so that its leader forgets them.
 Retention or DeleteRecords keeps emptying a third topic, whose producer loses responses and is slow to retry.
+Meanwhile an operator may switch the namespace to the current formats.
 
 Every record that a producer reports as delivered must be in the log, at its reported offset, and after that producer's
 earlier records. It is there once, unless the producer gave up on an earlier batch. A leader epoch has one leader.
@@ -31,6 +32,7 @@ from ...checkers.leaks import check_leaks
 from ...faults.disks import FULL, ONLY_RESERVE, leave_free
 from ..broker.brokers import SimulatedBrokers
 from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
+from ..broker.formats import FormatSwitch
 from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, PARTITIONS, REJOIN, RequestFailed, checked, join_group
 from ..simulation import Died, Simulation
@@ -68,6 +70,7 @@ class BrokerWorkload(Preset):
         self.since_deletion: dict[bytes, bool] = {}
         """The values for `RECREATED` that no deletion can have removed, and whether each was reported as delivered."""
         self.producing = True
+        self.formats = FormatSwitch(sim, self.counts, lambda: self.producing)
         self.logs: list[list[bytes | None]] = []
 
     def _on_log(self, record: logging.LogRecord) -> None:
@@ -278,12 +281,14 @@ class BrokerWorkload(Preset):
     async def start_preset(self) -> list[str]:
         sim, namespace = self.sim, await namespace_on(self.sim, CLIENTS)
         configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
+        await sim.on(CLIENTS, self.formats.prepare(namespace))
         await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
         await sim.on(CLIENTS, Topics(namespace).create(RECREATED))
         await sim.on(CLIENTS, Topics(namespace).create(EMPTIED, 1, {"retention.ms": "1"}))
         await self.brokers.start()
         writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
         writers += [self.slow_producer(), self.empty(namespace)]
+        writers += [self.formats.operate(namespace), self.formats.write(namespace, (TOPIC, EMPTIED))]
         self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
         self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
         self.supervisors = [self.watch(asyncio.ensure_future(self.supervise(name))) for name in self.brokers.names]
@@ -310,6 +315,7 @@ class BrokerWorkload(Preset):
 
     async def check_preset(self, bk: BookKeeper) -> None:
         namespace = namespace_of(self.sim, bk, path="/ns")
+        await self.formats.check(namespace)
         for partition, log in enumerate(self.logs):
             async with namespace.open_reader(f"{TOPIC}/{partition}", tail=False) as reader:
                 if [record.value async for record in reader] != log:

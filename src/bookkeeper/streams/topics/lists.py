@@ -1,0 +1,260 @@
+"""Lists that can grow large, of which a change writes only the affected rows' buckets (spec broker §2.7).
+
+etcd keeps every version of a record for some time, so rewriting a whole list costs space quadratic in its length.
+Releases up to 0.4.0 read only whole lists, so a list is split only where `formats_upgraded` holds.
+"""
+
+from __future__ import annotations
+
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
+from ...metadata.format_level import FORMAT_LEVEL, read_format_level
+from ...metadata.tree import Check, Create, Node, Operation, Write
+from ...record_format import RecordFormat, Style
+from ..operations import Streams
+from .members import FORMATS_LEVEL, old_brokers
+from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
+from .tables import MAX_ATTEMPTS, Rows, decode_table, encode_table
+from .topic import DIRECTORY
+
+T = TypeVar("T")
+
+Keyed = Mapping[Any, Any]
+"""Rows by a key that JSON can encode."""
+
+
+async def formats_upgraded(namespace: Streams) -> bool:
+    """Return whether a namespace may use the formats that releases up to 0.4.0 cannot read.
+
+    The form of its topic list decides, which a backup preserves. Until there is one, the cluster's level does.
+    """
+    node = await namespace.context.tree.get(f"{namespace.path}/{DIRECTORY}/topics", fresh=True)
+    if node is not None and node.data:
+        return is_head(node.data)
+    store = namespace.context.client.context.driver
+    level = await read_format_level(store.tree, await store.cluster_directory())
+    return level >= FORMAT_LEVEL and not await old_brokers(namespace, FORMATS_LEVEL)
+
+
+@dataclass(frozen=True, slots=True)
+class Contents(Generic[T]):
+    """A list's value with its stored form."""
+
+    value: T
+    data: bytes = b""
+    """The whole list, or the head of `parts`."""
+    parts: Parts = field(default_factory=dict)
+    buckets: Mapping[str, Keyed] = field(default_factory=dict)
+
+    @property
+    def split(self) -> bool:
+        return is_head(self.data)
+
+    @property
+    def size(self) -> int:
+        return len(self.data) + sum(map(len, self.parts.values()))
+
+
+class SharedList(ABC, Generic[T]):
+    """A namespace's list, which is `empty` until first written. Subclasses supply the encoding, and limit the size so
+    that one transaction can write all of it. Changes are atomic.
+
+    Calls raise `StreamMetadataError`, `StreamConflictError` and `MetadataError`.
+    """
+
+    _columns = 1
+    """The number of parts of each bucket."""
+
+    def __init__(self, namespace: Streams, name: str, empty: T) -> None:
+        self.path = f"{namespace.path}/{DIRECTORY}/{name}"
+        self._namespace = namespace
+        self._tree = namespace.context.tree
+        self._empty = self._cached = Contents(empty)
+
+    # --- the encoding ---
+
+    @abstractmethod
+    def _parse(self, data: bytes) -> T: ...
+
+    @abstractmethod
+    def _encode(self, value: T) -> bytes: ...
+
+    @abstractmethod
+    def _rows(self, value: T) -> Keyed: ...
+
+    @abstractmethod
+    def _value(self, rows: Keyed) -> T: ...
+
+    def _check_size(self, value: T) -> None:
+        """Raise an error if `update` must not store this value."""
+
+    def _to_stored(self, value: T, _before: Keyed, /) -> Keyed:
+        return self._rows(value)
+
+    def _from_stored(self, rows: Keyed) -> T:
+        return self._value(rows)
+
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
+        return [self._encode(self._value(rows))]
+
+    def _parse_bucket(self, columns: Sequence[bytes]) -> Keyed:
+        return self._rows(self._parse(columns[0]))
+
+    # --- reading ---
+
+    async def read(self) -> T:
+        """Return the current value. It is the same object while the list is unchanged."""
+        return (await self.load())[1].value
+
+    async def load(self) -> tuple[Node | None, Contents[T]]:
+        """Return the list's record, whose version changes with any row, and its contents."""
+        node = await self._tree.get(self.path, fresh=True)
+        if node is None or node.data != self._cached.data:
+            node, parts = await read_parts(self._tree, self.path, node, self._cached.parts)
+            self._cached = self._decoded(node.data if node else b"", parts)
+        return node, self._cached
+
+    def _decoded(self, data: bytes, parts: Parts) -> Contents[T]:
+        if not is_head(data):
+            return Contents(self._parse(data), data) if data else self._empty
+        old, directory, buckets = self._cached, parts_directory(self.path), {}
+        if old.split and old.parts == parts:
+            return old
+        for bucket in sorted({name.partition("-")[0] for name in parts}):
+            columns = {name: parts.get(name, b"") for name in self._part_names(bucket)}
+            if columns.items() <= old.parts.items():
+                buckets[bucket] = old.buckets[bucket]
+            else:
+                buckets[bucket] = self._parse_bucket([unpack(columns[n], f"{directory}/{n}") for n in columns])
+        return Contents(self._from_stored(_joined(buckets)), encode_head(parts), parts, buckets)
+
+    def _part_names(self, bucket: str) -> list[str]:
+        return [f"{bucket}-{column}" for column in range(self._columns)]
+
+    # --- writing ---
+
+    async def update(self, change: Callable[[T], Awaitable[T]], guard: Sequence[Check] = ()) -> T:
+        """Replace the value with `change(value)` by compare-and-set, and return it.
+
+        - `guard`: extra checks for the same metadata transaction. `change` may update this list on each retry.
+        """
+        for _ in range(MAX_ATTEMPTS):
+            node, old = await self.load()
+            if (value := await change(old.value)) == old.value:
+                return old.value
+            self._check_size(value)
+            if await self.store(node, old, await self.encoded(old, value), guard):
+                return value
+        raise self._contended()
+
+    async def split(self) -> bool:
+        """Convert a whole or missing list to parts, atomically. Return False if it has that form already."""
+        for attempt in range(MAX_ATTEMPTS):
+            node, old = await self.load()
+            if old.split:
+                return attempt > 0
+            await self.store(node, old, self._in_parts(old, old.value))
+        raise self._contended()
+
+    def _contended(self) -> StreamConflictError:
+        return StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")
+
+    async def encoded(self, old: Contents[T], value: T) -> Contents[T]:
+        """Return the contents that replace `old` to store a value."""
+        if old.split or await formats_upgraded(self._namespace):
+            return self._in_parts(old, value)
+        return Contents(value, self._encode(value))
+
+    def _in_parts(self, old: Contents[T], value: T) -> Contents[T]:
+        rows = self._to_stored(value, before := _joined(old.buckets))
+        changed: dict[str, dict[Any, Any]] = {}
+        for key in {**before, **rows}:
+            if (row := rows.get(key)) is not (was := before.get(key)) and row != was:
+                if (bucket := bucket_of(key)) not in changed:
+                    changed[bucket] = dict(old.buckets.get(bucket, {}))
+                if row is None:
+                    del changed[bucket][key]
+                else:
+                    changed[bucket][key] = row
+        parts = dict(old.parts)
+        for bucket, members in changed.items():
+            parts.update(zip(self._part_names(bucket), map(zlib.compress, self._encode_bucket(members)), strict=True))
+        return Contents(value, encode_head(parts), parts, {**old.buckets, **changed})
+
+    async def store(
+        self, node: Node | None, old: Contents[T], new: Contents[T], along: Sequence[Operation] = ()
+    ) -> bool:
+        """Replace what `load` returned, in one transaction with `along`. Return False if it must be loaded again."""
+        if node is None:
+            await self._tree.make(self.path)
+            return False
+        directory, missing = parts_directory(self.path), set()
+        if added := [f"{directory}/{name}" for name in sorted(new.parts.keys() - old.parts.keys())]:
+            await self._tree.make(directory)
+            found = await self._tree.get_many(added)  # a deleted head leaves its parts
+            missing = {path for path, part in zip(added, found, strict=True) if part is None}
+        changed = {f"{directory}/{name}": data for name, data in new.parts.items() if old.parts.get(name) != data}
+        writes = [
+            Create(path, data) if path in missing else Write(path, data) for path, data in sorted(changed.items())
+        ]
+        with suppress(RecordChanged, NoSuchRecord, RecordExists):
+            await self._tree.commit([*along, Write(self.path, new.data, node.version), *writes])
+            self._cached = new
+            return True
+        return False
+
+
+def _joined(buckets: Mapping[str, Keyed]) -> Keyed:
+    return {key: row for rows in buckets.values() for key, row in rows.items()}
+
+
+class _Ranked(NamedTuple):
+    rows: dict[str, tuple[int, int | list[int]]]
+
+
+_RANKED = RecordFormat(_Ranked, "list", Style.SORTED, StreamMetadataError)
+
+
+class OrderedList(SharedList[T]):
+    """A list that keeps its order across buckets. Each row has a rank, which changes only if it moves to the back."""
+
+    def _to_stored(self, value: T, before: Keyed, /) -> Keyed:
+        rows, rank = {}, 0
+        for key, row in self._rows(value).items():
+            rank = max(rank + 1, before[key][0] if key in before else 0)
+            rows[key] = rank, row
+        return rows
+
+    def _from_stored(self, rows: Keyed) -> T:
+        return self._value({key: rows[key][1] for key in sorted(rows, key=lambda key: rows[key][0])})
+
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
+        return [_RANKED.encode(_Ranked(dict(rows)))]
+
+    def _parse_bucket(self, columns: Sequence[bytes]) -> Keyed:
+        return _RANKED.decode(columns[0], self.path).rows
+
+
+class LargeTable(OrderedList[Rows]):
+    """An ordered map of names to integers, such as brokers' node ids."""
+
+    def __init__(self, namespace: Streams, name: str) -> None:
+        super().__init__(namespace, name, {})
+
+    def _parse(self, data: bytes) -> Rows:
+        return decode_table(data, self.path)
+
+    def _encode(self, value: Rows) -> bytes:
+        return encode_table(value)
+
+    def _rows(self, value: Rows) -> Keyed:
+        return value
+
+    def _value(self, rows: Keyed) -> Rows:
+        return rows
