@@ -134,6 +134,7 @@ class SegmentCursor:
         After the last readable entry of an open segment, call `on_wait` and wait for more if `tail` is set; otherwise
         raise `StillOpen`.
         """
+        may_hide = not self.segment.completed or bool((await self._stream.visibility()).bounds)
         while True:
             records, (number, first, slot), member, entry = self._records(), start, self.segment, -1
             entries = (
@@ -145,7 +146,7 @@ class SegmentCursor:
                 async with aclosing(entries):
                     async for member, entry, stored in entries:
                         users = stored.users(slot if entry == first and member.number == number else 0, min_txid)
-                        yield member, entry, await self.visible(member, users), stored
+                        yield member, entry, await self.visible(member, users) if may_hide else users, stored
                 return
             except BKError as error:
                 start = max(start, DLSN(member.number, entry + 1, 0))

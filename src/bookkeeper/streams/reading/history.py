@@ -63,7 +63,8 @@ class History:
     async def visibility(self) -> Visibility:
         """Return which user records are hidden from every reader. No stored format hides any.
 
-        Cursors ask for each entry, a broker with each change of the segment list, and Spark for each plan.
+        Cursors ask for each segment, and for each entry of an open one. A broker asks with each change of the segment
+        list, and Spark for each plan.
         """
         return ALL_VISIBLE
 
