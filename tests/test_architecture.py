@@ -206,6 +206,11 @@ def test_only_the_entry_points_of_streams_import_topics(modules):
     assert users == {"topics", "namespace", "tools"}
 
 
+def test_the_broker_imports_only_topics_and_formats_from_streams(modules):
+    names = [name for module in modules if module.top == "broker" for _, name in module.imports]
+    assert {name[2] for name in names if name[1:2] == ("streams",)} <= {"topics", "formats", "dlsn", "context"}
+
+
 def foreign_private_uses(modules):
     """Yield (path, line, name) for each use of a private name of another package.
 
