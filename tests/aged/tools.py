@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.monitor import Monitor
-from bookkeeper.console.service import _views
+from bookkeeper.console.service import ConsoleOptions, _views
 from bookkeeper.console.streams import Streams
 from bookkeeper.web.messages import Request
 
@@ -73,6 +73,9 @@ COMMAND_ROWS = [
     command("topic create", "new"),
     command("topic list", grows=MEASURES),
     command("topic info", "{topic}", grows=MEASURES),
+    command("topic consume", "{topic} --count 1", streams=PARTITIONS),
+    command("topic consume", "{topic} --from last:3", streams=PARTITIONS, grows=COMPACTED),
+    command("topic produce", "{topic} --key k", stdin="value\n", streams=PARTITIONS),
     command("topic subscribers", "{topic}"),
     command("topic alter", "{topic} --partitions 2 --config segment.ms=86400000"),
     command("topic enable-compaction", "table --force"),
@@ -174,7 +177,7 @@ NOT_RUN = {
 
 def views(runtime):
     monitor = Monitor(runtime, ServerConfiguration.from_mapping({"metadataServiceUri": URI}), interval=3600)
-    return monitor, _views(monitor, Streams(monitor, [NAMESPACE]))
+    return monitor, _views(monitor, Streams(monitor, [NAMESPACE]), ConsoleOptions())
 
 
 async def console(cluster, _=None):
@@ -209,7 +212,7 @@ CONSOLE_ROWS = [
     page("records", "earliest", name_="{stream}", from_="earliest", streams=STREAMS, grows=COMPACTED),
     page("space", grows=MEASURES),
     page("topics"),
-    page("topic", name_="{topic}", streams=PARTITIONS),
+    page("topic", name_="{topic}", streams=PARTITIONS, grows=MEASURES),
     page("groups"),
     page("group", name_="old"),
 ]

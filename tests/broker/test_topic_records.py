@@ -25,7 +25,7 @@ from tests.support.monitored import view
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.waiting import wait_until
 
-from .test_operations import command
+from .test_operations import command, findings
 from .test_python_clients import confluent_consumer, poll
 
 pytestmark = pytest.mark.slow
@@ -154,6 +154,7 @@ def test_records_in_partitions_without_a_commit_are_counted(cluster, registry):
         consumer.commit(offsets=[ck.TopicPartition("sales", 0, 15)], asynchronous=False)
     expected = {"group": "partial", "members": 0, "topics": ["sales"], "lag": 5, "uncommitted": 40}
     wait_until(lambda: expected in command(cluster.uri, "group", "list", "--json"), "the commit")
+    assert "and up to 40 in partitions without a commit" in findings(cluster.uri)["consumer-lag"][1]
 
 
 async def test_the_pages_of_a_topic_have_each_record_once(cluster, registry):

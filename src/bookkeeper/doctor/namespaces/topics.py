@@ -14,7 +14,7 @@ from ...streams.topics.catalog import Topics
 from ...streams.topics.configs import compaction_policy
 from ...streams.topics.groups import StoredGroup, TopicPartition, read_groups
 from ...streams.topics.members import read_brokers
-from ...streams.topics.offsets import Lag, groups_lag
+from ...streams.topics.offsets import Lag, Offsets, groups_lag, uncommitted_offsets
 from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
 from ...streams.topics.topic import State as TopicState
 from ...streams.topics.upgrade import lists_of
@@ -49,7 +49,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
         async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
             groups = await read_groups(namespace)
             lags = await groups_lag(namespace, groups)
-            found += _lagging(path, groups, lags, max_lag)
+            found += _lagging(path, groups, lags, await uncommitted_offsets(namespace, groups, lags), max_lag)
             found += await _ahead(namespace, groups, lags)
             found += await _behind_compaction(namespace, topics, lags)
     except (BookKeeperError, TimeoutError) as error:
@@ -179,13 +179,19 @@ async def _unconfirmed_ranges(namespace: Namespace) -> list[Finding]:
 
 
 def _lagging(
-    path: str, groups: Mapping[str, StoredGroup], lags: Mapping[str, Mapping[TopicPartition, Lag]], max_lag: int
+    path: str,
+    groups: Mapping[str, StoredGroup],
+    lags: Mapping[str, Mapping[TopicPartition, Lag]],
+    uncommitted: Mapping[str, Mapping[TopicPartition, Offsets]],
+    max_lag: int,
 ) -> Iterator[Finding]:
     totals = {name: sum(each.lag for each in lags[name].values()) for name in groups}
-    behind = sorted((name for name in groups if totals[name]), key=lambda name: -totals[name])
+    more = {name: sum(end - start for start, end in uncommitted[name].values()) for name in groups}
+    behind = sorted((name for name in groups if totals[name] or more[name]), key=lambda name: -totals[name])
     if behind:
         described = (
             f"{name} by {counted(totals[name], 'record')} ({counted(len(groups[name].members), 'member')})"
+            + (f" and up to {more[name]:,} in partitions without a commit" if more[name] else "")
             for name in behind
         )
         far = totals[behind[0]] >= max_lag
