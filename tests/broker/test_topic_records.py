@@ -115,8 +115,41 @@ def test_the_lines_before_a_refused_one_are_stored(cluster, tmp_path):
     command(uri, "topic", "produce", "c", file, "--keys", "--tombstones")
     assert command(uri, "topic", "info", "c", "--json")["offsets"][0]["end"] == 6
     assert command(uri, "topic", "consume", "c", "--keys", "--from", "last:1") == "k\tlater\n"
-    assert "partitions 0 to 0" in command(uri, "topic", "produce", "c", file, "-p", 1, code=1)
+    assert "only partition 0, but you selected 1" in command(uri, "topic", "produce", "c", file, "-p", 1, code=1)
     assert "expected earliest" in command(uri, "topic", "consume", "c", "--from", "soon", code=2)
+
+
+def test_empty_lines_between_keyed_ones_are_skipped_but_numbered(cluster, tmp_path):
+    command(cluster.uri, "topic", "create", "gaps")
+    (file := tmp_path / "in").write_bytes(b"a\t1\r\n\r\nb\r\n\r\n")
+    command(cluster.uri, "topic", "produce", "gaps", file, "--keys", "--tombstones")
+    assert [(each["key"], each["value"]) for each in consumed(cluster.uri, "gaps")] == [("a", "1"), ("b", None)]
+    assert "line 3" in " ".join(command(cluster.uri, "topic", "produce", "gaps", file, "--keys", code=1).split())
+    assert command(cluster.uri, "topic", "produce", "gaps", file, "--json")["records"] == 4
+
+
+def test_consume_warns_of_ambiguous_lines(cluster):
+    command(cluster.uri, "topic", "create", "lines")
+    produce(cluster, "lines", [{"value": "a\tb"}, {"key": "a\tb", "value": "v"}, {"value": "a\nb"}])
+    assert "offset 1 has a line break" in command(cluster.uri, "topic", "consume", "lines", "--keys")
+    assert "offset 2 has a line break" in command(cluster.uri, "topic", "consume", "lines")
+
+
+def test_search_finds_text_that_json_has_escaped(cluster):
+    command(cluster.uri, "topic", "create", "cities")
+    produce(cluster, "cities", [{"value": json.dumps({"city": city})} for city in ("Bern", "Zürich")])
+    assert [each["offset"] for each in consumed(cluster.uri, "cities", "--search", "zürich")] == [1]
+
+
+def test_maps_and_floats_are_printed_as_they_were_written(cluster, registry):
+    command(cluster.uri, "topic", "create", "maps")
+    kind = {"type": "array", "items": {"type": "map", "values": ["null", "float"]}}
+    schema = {"type": "record", "name": "Rates", "fields": [{"name": "rates", "type": kind}]}
+    row = {"rates": [{"a": 0.1, "b": None}, {}]}
+    with SchemaRegistryClient({"url": registry.url}) as client:
+        value = AvroSerializer(client, json.dumps(schema))(row, SerializationContext("maps", "value"))
+    produce(cluster, "maps", [{"value": value}])
+    assert [json.loads(each["value"]) for each in consumed(cluster.uri, "maps", "--registry", registry.url)] == [row]
 
 
 def test_consume_decodes_and_searches(cluster, registry):
@@ -189,4 +222,6 @@ async def test_the_browser_shows_and_searches_records_as_text(cluster, registry,
         await browser.submit("input[name=q]", "größe")
         await browser.shows("3 found", "<img src=x class=injected>")
         assert await browser.run("return document.querySelectorAll('.injected, td i').length") == 0
+        await browser.resize(390, 800)
+        assert await browser.run("return document.querySelector('summary').getBoundingClientRect().right") <= 390
         assert await browser.errors() == []

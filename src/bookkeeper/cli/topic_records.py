@@ -40,7 +40,7 @@ TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
 class ConsumeOptions:
     """The options that select and format the records of `topic consume`."""
 
-    start: Annotated[str, typer.Option("--from", help=f"Start at {TOPIC_FORMS}")] = "earliest"
+    start: Annotated[str, typer.Option("--from", help=f"Start at {TOPIC_FORMS}.")] = "earliest"
     partition: Annotated[
         list[int] | None, typer.Option("--partition", "-p", help="Read only this one. Repeatable.")
     ] = None
@@ -127,11 +127,18 @@ class _Printer:
         record, options = shown.record, self._options
         if options.as_json:
             return topic_json_line(record)
+        key, value = (options.keys and record.key) or b"", record.value or b""
+        if b"\t" in key or b"\n" in key or b"\n" in value:
+            self._warn(
+                "separator",
+                f"partition {record.partition}, offset {record.offset} has a line break, or a tab in its key, so "
+                "`topic produce` would misread this output; pass --json to tell the records apart",
+            )
         if record.value is None and record.key:
             if options.tombstones:
                 return record.key + b"\n"
             self._warn("tombstone", "deleted keys look like empty values; pass --keys --tombstones, or --json")
-        return ((record.key or b"") + b"\t" if options.keys else b"") + (record.value or b"") + b"\n"
+        return (key + b"\t" if options.keys else b"") + value + b"\n"
 
     def _warn(self, kind: str, text: str) -> None:
         if kind not in self._warned:
@@ -154,7 +161,7 @@ def produce(
     """Write lines, one record each.
 
     A key selects the partition that Java's producer would. Records without a key fill the partitions in turn, 16 KiB at
-    a time.
+    a time. With --keys, empty lines are skipped.
     """
     inputs = [(source, open_input(source, raw, not raw, encoding)) for source in line_sources(files)]
     encode = keying.encoder(raw)
@@ -164,7 +171,7 @@ def produce(
         with stoppable(signal.SIGHUP) as stop:
             failure: Exception | None = None
             try:
-                await _produce_all(runtime, producer, inputs, encode, stop)
+                await _produce_all(runtime, producer, inputs, encode, stop, skip_empty=keying.keys)
             except (BookKeeperError, OSError) as error:
                 failure = error
             finally:
@@ -183,16 +190,21 @@ async def _produce_all(
     inputs: Sequence[tuple[LineSource, Input | TextInput]],
     encode: Encoder | None,
     stop: Stop,
+    *,
+    skip_empty: bool,
 ) -> None:
     """Write the inputs until they end or a stop signal arrives. The lines before an invalid one are stored."""
     worker = runtime.workers("input")
     for source, reader in inputs:
-        before = producer.stored
+        number = 0
         while lines := await read_lines(worker, reader, stop):
-            first, cause = producer.stored - before + 1, None
+            first, cause = number + 1, None
             await producer.refresh()
             try:
                 for line in lines:
+                    number += 1
+                    if skip_empty and not line:
+                        continue
                     await producer.add(KeyedRecord(line) if encode is None else KeyedRecord.decode(encode(line)))
             except (InputError, IncorrectParameterError) as error:
                 cause = error.cause if isinstance(error, InputError) else str(error)
@@ -204,7 +216,7 @@ async def _produce_all(
                 )
                 raise
             if cause is not None:
-                raise BadInput(f"{source}, line {producer.stored - before + 1}: {cause}")
+                raise BadInput(f"{source}, line {number}: {cause}")
         if stop.requested.is_set():
             return  # leave the worker open: its read may block forever, and does not delay the exit
     await worker.close()

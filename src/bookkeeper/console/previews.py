@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from contextlib import suppress
 from typing import Any
 
 PREVIEW_BYTES = 512
@@ -14,15 +15,16 @@ _JSON_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}\[\],:]|[^\s{}\[
 
 
 def preview(data: bytes | None, limit: int = PREVIEW_BYTES) -> dict[str, Any] | None:
-    """The first bytes as text if they are UTF-8, else as hexadecimal."""
+    """The first bytes as text if they are UTF-8, else as hexadecimal. A leading zero byte indicates a binary number."""
     if data is None:
         return None
     head, cut = bytes(data[:limit]), len(data) > limit
-    try:
-        text, is_hex = codecs.getincrementaldecoder("utf-8")().decode(head, final=not cut), False
-    except UnicodeDecodeError:
-        text, is_hex, cut = head[:PREVIEW_BYTES].hex(" "), True, len(data) > min(limit, PREVIEW_BYTES)
-    return {"text": text, "hex": is_hex, "cut": cut, "size": len(data)}
+    if not head.startswith(b"\0"):
+        with suppress(UnicodeDecodeError):
+            text = codecs.getincrementaldecoder("utf-8")().decode(head, final=not cut)
+            return {"text": text, "hex": False, "cut": cut, "size": len(data)}
+    head = head[:PREVIEW_BYTES]
+    return {"text": head.hex(" "), "hex": True, "cut": len(data) > len(head), "size": len(data)}
 
 
 def formatted(data: bytes | None, limit: int) -> dict[str, Any] | None:

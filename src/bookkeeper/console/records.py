@@ -15,6 +15,7 @@ from ..streams.reading.starts import CLOCK_TXIDS, StartAt, shown_time
 from ..streams.rows.values import to_json
 from ..streams.segments.tags import check_position
 from ..streams.stream import Stream
+from ..streams.tools.search import contains
 from ..streams.tools.start_text import parse_start, resolved, start_before
 from ..web.messages import BadBodyError
 from .previews import formatted, preview
@@ -36,7 +37,7 @@ async def page(runtime: Runtime, namespace: Namespace, name: str, start: str, qu
     """Return the records from `start` on that contain `query`, and the starts of the neighbouring pages."""
     reader = await _open(runtime, namespace, name, start or ("earliest" if query else f"last:{PAGE_SIZE}"))
     async with reader:
-        found, scanned, last = await _search(runtime, reader, query.casefold())
+        found, scanned, last = await _search(runtime, reader, query)
         following = reader.position if last is None else last.position.next()
     has_older = (
         not query
@@ -81,7 +82,7 @@ async def _search(runtime: Runtime, reader: StreamReader, query: str) -> tuple[l
         while records := await reader.read(READ_AT_ONCE if query else PAGE_SIZE - len(found)):
             for last in records:
                 scanned, size = scanned + 1, size + len(last.payload)
-                if not query or query in _searchable(last).casefold():
+                if not query or contains(_searchable(last), query):
                     found.append(last)
                 if len(found) == PAGE_SIZE or scanned >= SEARCH_RECORDS or size >= SEARCH_BYTES:
                     return found, scanned, last

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bookkeeper import Codec, CompactionPolicy, KeyedRecord, Replication, StreamPolicy, open_namespace
 from bookkeeper.console import records
-from bookkeeper.console.previews import formatted
+from bookkeeper.console.previews import formatted, preview
 from tests.support.browser import chromium
 from tests.unit.console.test_views import fetch, view
 
@@ -139,3 +139,7 @@ async def test_browsing_on_a_phone(monitored, writer, tmp_path):
         await browser.submit("[name=from]", "2024-06-01T12:30Z")
         await shows("1 found", "30 records searched")
         assert await browser.errors() == []
+
+
+def test_a_small_binary_number_is_shown_as_hexadecimal():
+    assert preview((7).to_bytes(4)) == {"text": "00 00 00 07", "hex": True, "cut": False, "size": 4}

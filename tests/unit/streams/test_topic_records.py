@@ -15,6 +15,8 @@ from bookkeeper import (
     TruncatedError,
     open_namespace,
 )
+from bookkeeper.streams.tools.search import contains
+from bookkeeper.streams.tools.start_text import parse_topic_start
 from bookkeeper.streams.topics import consumer
 from bookkeeper.streams.topics.producer import TopicProducer, partition_of_key
 from tests.support.monitored import monitored  # noqa: F401
@@ -137,3 +139,27 @@ async def producing(*arguments):
         yield producer
     finally:
         await producer.close()
+
+
+@pytest.mark.parametrize(
+    ("text", "query", "found"),
+    [
+        (r"Z\u00DCRICH", "zürich", True),
+        (r"Z\u00fcrich", r"\u00fc", True),
+        (r"Z\\u00fcrich", "zürich", False),
+        ("Zu\u0308rich", "zürich", True),
+        (r"\ud83d\ude00", "\U0001f600", True),
+        (r"\ud83d \u12 a\/b", "a/b", True),
+        (r"C:\new", "new", True),
+    ],
+)
+def test_search_matches_stored_and_unescaped_text(text, query, found):
+    assert contains(text, query) == found
+
+
+def test_a_start_time_needs_no_prefix():
+    assert parse_topic_start("2024-06-01 14:00+02:00", START) == datetime(2024, 6, 1, 12, tzinfo=UTC)
+    assert parse_topic_start("2024-06-01", START) == parse_topic_start("time:2024-06-01", START)
+    assert parse_topic_start("20240601", START) == 20240601
+    with pytest.raises(IncorrectParameterError, match="not a valid time"):
+        parse_topic_start("time:2024-13-01", START)

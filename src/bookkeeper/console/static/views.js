@@ -312,7 +312,7 @@ const topic = (data, parameters) => [
     card(counted(data.partitions, "partition"), "", table(data.rows, [
       ["Partition", (p) => p.partition],
       ["Stream", (p) => link(p.stream, "stream", { namespace: parameters.namespace, name: p.stream }), "payload"],
-      ["Leader", (p) => p.leader ?? (data.listed ? badge("offline") : null), "payload"],
+      ["Leader", (p) => p.leader ?? (data.listed ? badge("offline") : null)],
       ["Start", (p) => part(p.offsets, ([start]) => number(start)), "number"],
       ["End", (p) => part(p.offsets, ([, end]) => number(end)), "number"],
     ])),

@@ -31,8 +31,10 @@ def keyed_line(record: Record, *, tombstones: bool) -> bytes:
 
 def parse_keyed_line(line: bytes, *, headers: Headers, tombstones: bool) -> bytes:
     """Return the payload to store for a keyed line. Raises `InputError`."""
+    if not line:
+        raise InputError("there is no tab, because the line is empty; remove it")
     key, tab, value = line.partition(b"\t")
-    if not tab and not (tombstones and key):
+    if not tab and not tombstones:
         raise InputError(
             "there is no tab between key and value; start the line with a tab for no key, "
             "or pass --tombstones to delete the key"

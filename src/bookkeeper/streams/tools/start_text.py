@@ -21,11 +21,12 @@ from ..topics.consumer import TopicStart
 
 FORMS = "earliest, latest, last:N, an age such as '1h ago', time:ISO-TIME, sequence:N, txid:N or SEGMENT/ENTRY/SLOT"
 TOPIC_FORMS = (
-    "earliest, latest, last:N of each partition, an age such as '1h ago', time:ISO-TIME, an offset, or "
-    "PARTITION=OFFSET,..."
+    "earliest, latest, last:N of each partition, an age such as '1h ago', a local time such as '2026-01-31 12:00', "
+    "time:ISO-TIME, an offset, or PARTITION=OFFSET,... (other partitions start at earliest)"
 )
 
 _NUMBERED = re.compile(r"(last|sequence|txid)[: ]([0-9]{1,19})")
+_TIME = re.compile(r"time:|[0-9]{4}-[0-9]")
 _AGE = re.compile(r"(.+)[ _-]ago")
 
 
@@ -47,15 +48,19 @@ def parse_start(text: str, now_ms: int) -> StartAt | Last:
         with suppress(ValueError):  # reported below
             return datetime.fromtimestamp(max(now_ms / 1000 - parse_duration(match[1], default_unit=None), 0), UTC)
     if text.startswith("time:"):
-        try:
-            return datetime.fromisoformat(text := text.removeprefix("time:")).astimezone(UTC)
-        except (ValueError, OverflowError) as error:
-            message = f"{text!r} is not a valid time: use the form 2026-01-31T12:00:00+00:00 ({error})"
-            raise IncorrectParameterError(message) from None
+        return _parse_time(text)
     try:
         return DLSN.parse(text)
     except SegmentFormatError:
         raise IncorrectParameterError(f"{text!r} is not a stream position: expected {FORMS}") from None
+
+
+def _parse_time(text: str) -> datetime:
+    try:
+        return datetime.fromisoformat(text := text.removeprefix("time:")).astimezone(UTC)
+    except (ValueError, OverflowError) as error:
+        message = f"{text!r} is not a valid time: use the form 2026-01-31T12:00:00+00:00 ({error})"
+        raise IncorrectParameterError(message) from None
 
 
 def parse_reset_target(text: str, now_ms: int) -> Literal["earliest", "latest"] | int | datetime:
@@ -78,6 +83,8 @@ def parse_topic_start(text: str, now_ms: int) -> TopicStart:
         return -int(match[1]) or "latest"
     if re.fullmatch("([0-9]{1,9}=[0-9]{1,19}(,|$))+", text):
         return {int(index): int(offset) for index, offset in re.findall("([0-9]+)=([0-9]+)", text)}
+    if _TIME.match(text):
+        return _parse_time(text)
     try:
         return parse_reset_target(text, now_ms)
     except IncorrectParameterError:

@@ -69,9 +69,9 @@ def checked_partitions(topic: Topic, indexes: Iterable[int] | None) -> Sequence[
     """Return the given partitions in order, or all. Raises `IncorrectParameterError`."""
     wanted = range(topic.partitions) if indexes is None else sorted(set(indexes))
     if not wanted or not all(type(index) is int and 0 <= index < topic.partitions for index in wanted):
-        raise IncorrectParameterError(
-            f"topic {topic.name} has the partitions 0 to {topic.partitions - 1}, not {wanted}"
-        )
+        existing = "only partition 0" if topic.partitions == 1 else f"the partitions 0 to {topic.partitions - 1}"
+        given = ", ".join(map(repr, wanted)) or "none"
+        raise IncorrectParameterError(f"topic {topic.name} has {existing}, but you selected {given}")
     return wanted
 
 

@@ -14,10 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from .... import SchemaError, TopicRecord
 from ....errors import BookKeeperError
 from ....streams.rows.values import to_json
+from ....streams.tools.search import contains
 from ....version import install_hint
 from ...errors import OptionError
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from .connect_values import Wrappers
     from .logical_types import Shape
     from .registry import Registry
@@ -38,7 +41,7 @@ class Shown(NamedTuple):
             return True
         headers = (name.encode(errors="replace") + b": " + (value or b"") for name, value in self.record.headers)
         parts = filter(None, [self.record.key, *headers, self.record.value])
-        return text.casefold() in b"\n".join(parts).decode(errors="replace").casefold()
+        return contains(b"\n".join(parts).decode(errors="replace"), text)
 
 
 def can_decode() -> bool:
@@ -117,8 +120,27 @@ def _typed_json(shape: Shape | None, value: Any) -> bytes:
 
     if shape is not None:
         with suppress(OverflowError, KeyError, pa.ArrowException):  # a time outside Python's years stays a number
-            value = pa.scalar(value, arrow_type(shape.kind)).as_py()
+            value = _plain(pa.scalar(value, arrow_type(shape.kind)))
     return _json(value)
+
+
+def _plain(scalar: pa.Scalar) -> Any:
+    """Like `as_py`, but a map with unique text or integer keys is a dict, and a 32-bit float gains no digits."""
+    import pyarrow as pa
+
+    if not scalar.is_valid:
+        return None
+    if isinstance(scalar, pa.StructScalar):
+        return {name: _plain(each) for name, each in scalar.items()}
+    if isinstance(scalar, pa.MapScalar):
+        pairs = [(_plain(each[0]), _plain(each[1])) for each in scalar.values]
+        entries = {key: value for key, value in pairs if isinstance(key, str | int)}
+        return entries if len(entries) == len(pairs) else pairs
+    if isinstance(scalar, pa.ListScalar):
+        return list(map(_plain, scalar.values))
+    if isinstance(scalar, pa.FloatScalar):
+        return float(scalar.cast(pa.string()).as_py())
+    return scalar.as_py()
 
 
 def _json(value: Any) -> bytes:
