@@ -33,7 +33,8 @@ from .errors import TopicNotFoundError
 from .offsets import Offsets, end_offset, start_offset
 from .topic import Topic
 
-BATCH_RECORDS = 500
+FIRST_RECORDS, BATCH_RECORDS = 25, 500
+"""A partition's first read is short, because many callers want only a page."""
 OPEN_READERS = 16
 BUFFER_BYTES = 64 << 20
 """For all partitions that keep no reader. Each holds at least one record."""
@@ -118,9 +119,9 @@ class _Backlog:
         if self._next >= self._end:
             return
         self._reader = self._reader or _reader(self._stream, self._start, tail=False)
-        size = 0
+        size, most = 0, FIRST_RECORDS if isinstance(self._start, SequenceId) else BATCH_RECORDS
         with suppress(EndOfStreamError):
-            for record in await self._reader.read():
+            for record in await self._reader.read(most):
                 if record.sequence_id >= self._end or (self._budget is not None and size > self._budget):
                     self._next = record.sequence_id
                     break
