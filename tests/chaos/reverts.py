@@ -28,12 +28,12 @@ def _returning(value):
 REVERTS = {
     "fresh-reads": {
         "metadata.zookeeper.session.client.ZooKeeper._catch_up": _returning(None),
-        "streams.recovery.refuse_missing_ledger": lambda segment: None,
+        "streams.segments.recovery.refuse_missing_ledger": lambda segment: None,
     },
     "empty-bookie": {"bookie.bookie.protect": _returning(0)},
     "directory-identity": {"bookie.bookie.check_mounts": lambda runtime, config: []},
     "bookie-identity": {"client.wire.identity.Target.verify": lambda self, payload: True},
-    "rollback-detection": {"bookie.node.generations.Generations.rolled_back": _finding_no_rollback()},
+    "rollback-detection": {"bookie.host.generations.Generations.rolled_back": _finding_no_rollback()},
     "cluster-identity": {
         "metadata.identity.ClusterPin.check": lambda self, found: None,
         "metadata.zookeeper.registration.ZooKeeperRegistry._follow_instance": _returning(None),

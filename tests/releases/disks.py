@@ -6,6 +6,7 @@ written before and after that. Those with a single copy show a loss that a refil
 
 import asyncio
 import contextlib
+import importlib.util
 import os
 import shutil
 import subprocess
@@ -138,7 +139,8 @@ def main(engine):
     with branch("restored"):
         command(*RESTORE)
     with branch("copying"):
-        kill_restore("bookie.node.copying", "compare_files")
+        package = "host" if importlib.util.find_spec("bookkeeper.bookie.host") else "node"
+        kill_restore(f"bookie.{package}.copying", "compare_files")
     with branch("unsalvaged"):
         kill_restore("cli.shell.offline.disks", "salvage")
         assert Path(DISK, "before-failure-1").is_dir()

@@ -81,7 +81,7 @@ class _Disks:
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """The generation counter of a bookie's directories, as last published (see `bookie.node.generations`)."""
+    """The generation counter of a bookie's directories, as last published (see `bookie.host.generations`)."""
 
     generation: int = 0
     """The lowest generation that has all of the bookie's data. A directory below it was rolled back."""
