@@ -94,6 +94,9 @@ class MemorySegmentStore:
     def has_read_only(self, ledger):
         return StreamLedgers(self._client, Replication()).has_read_only(ledger)
 
+    def label(self, segment, ledger):
+        return b""  # these segments belong to no namespace
+
     def can_leave_read_only(self, ledger):
         return StreamLedgers(self._client, Replication()).can_leave_read_only(ledger)
 

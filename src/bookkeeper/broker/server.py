@@ -62,6 +62,7 @@ class Broker:
     def __init__(self, namespace: Namespace, config: BrokerConfiguration | None = None) -> None:
         self.config = config = config or BrokerConfiguration()
         self.runtime = runtime = namespace.context.runtime
+        self._gate = namespace.context.gate
         self.authorizer = Authorizer(namespace, config)
         self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
         self.cache = TailCache(config.tail_cache_bytes)
@@ -116,6 +117,8 @@ class Broker:
     async def start(self) -> None:
         """Listen and join the cluster. Raises `ConfigurationError` and the errors of the metadata store."""
         try:
+            self._gate.stops_readers = True
+            await self._gate.check()
             await self.authorizer.start()
             if self.service.users and not (await self._stored_users.refresh() or self.config.sasl_users_file):
                 log.warning("there are no SASL users, so no client can log in: see `bookkeeper user set`")
@@ -131,6 +134,7 @@ class Broker:
             self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
+        self.service.tasks.spawn(repeat("following a restore", self._gate.follow, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()
         self.cleaner.start()

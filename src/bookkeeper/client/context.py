@@ -10,6 +10,7 @@ from weakref import WeakSet
 
 from ..config import ClientConfiguration
 from ..metadata.api import BookieDirectory, LedgerIdAllocator, LedgerStore, MetadataDriver
+from ..metadata.roll_forward import RollForwardState
 from ..metadata.tree import RecordTree
 from ..protocol.messages import Request, Response
 from ..runtime.api import Runtime
@@ -223,6 +224,7 @@ class Store(Protocol):
     async def next_ledger_id(self) -> int: ...
     async def skip_ledger_ids(self) -> None: ...
     async def gc_suspended(self) -> bool: ...
+    async def roll_forward_state(self) -> RollForwardState | None: ...
 
 
 class IdleWriter(Protocol):

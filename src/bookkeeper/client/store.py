@@ -30,6 +30,7 @@ from ..metadata.bookie_records import BookieRecords, MachineRecord, cluster_dire
 from ..metadata.formats.ledger import serialize
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.restores import RestoreRecords
+from ..metadata.roll_forward import RollForwardState
 from ..metadata.scan import PAGE_RECORDS, StoredLedger
 from ..metadata.tree import EphemeralNode, Listing, Node, Operation, ReadBatch, RecordTree, Written
 from ..metadata.walking import concurrently
@@ -413,6 +414,12 @@ class ClientStore:
         backup."""
         records = RestoreRecords(self.unwrapped, await self.instance_id())
         return await self._calls.make(records.hold(), "checking for a restore") is not None
+
+    async def roll_forward_state(self) -> RollForwardState | None:
+        """Return the progress of rolling a restored store forward, or None if there is no such restore."""
+        records = RestoreRecords(self.unwrapped, await self.instance_id())
+        found = await self._calls.make(records.roll_forward_state(), "checking for a restore")
+        return None if found is None else found.value
 
     def end_calls(self) -> None:
         """Fail the metadata store calls in flight with `ServiceUnavailable`, and refuse new ones."""

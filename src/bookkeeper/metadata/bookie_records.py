@@ -113,6 +113,8 @@ class Witness:
     """Local ledgers whose metadata does not list this bookie; the newest ones only."""
     diverged: list[int] = field(default_factory=list)
     """The unlisted ledgers that are not closed: their ensemble changed after the backup."""
+    awaits_roll_forward: bool | None = None
+    """True while the report includes ledgers that rolling forward may settle."""
 
 
 _STOP = RecordFormat(_Stop, "clean stop")
@@ -120,7 +122,7 @@ _MACHINE = RecordFormat(MachineRecord, "machine id", optional=["leaving"])
 _LOST = RecordFormat(_Lost, "list of lost bookies")
 _DISKS = RecordFormat(_Disks, "disk report", optional=["waiting"])
 _GENERATION = RecordFormat(Generation, "disk generation", optional=["latest"])
-_WITNESS = RecordFormat(Witness, "bookie's sequence number")
+_WITNESS = RecordFormat(Witness, "bookie's sequence number", optional=["awaits_roll_forward"])
 
 
 def directory_of(driver: MetadataDriver, instance_id: str | None) -> str:

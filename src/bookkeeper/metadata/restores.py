@@ -17,6 +17,7 @@ from ..record_format import RecordFormat
 from ..types import BookieId
 from .api import MetadataDriver, Version, Versioned
 from .bookie_records import BookieRecords, Witness, directory_of
+from .roll_forward import RollForwardRecords, RollForwardState
 from .tree import Check, Delete
 
 SURVEYING = -1
@@ -46,6 +47,8 @@ class HoldStatus:
     reports: dict[BookieId, Witness]
     unreported: list[BookieId]
     id_warning: str | None = None
+    rolling: RollForwardState | None = None
+    """None if this restore does not roll forward."""
 
     @property
     def suspected(self) -> bool:
@@ -77,6 +80,7 @@ class RestoreRecords:
         self._directory = directory_of(driver, instance_id)
         self._path = f"{self._directory}/hold"
         self.bookies = BookieRecords(driver, self._directory)
+        self.rolling = RollForwardRecords(driver.tree, self._directory)
 
     async def hold(self) -> Versioned[Hold] | None:
         """Return the garbage collection hold, or None if there is none or a restore is only suspected."""
@@ -89,6 +93,12 @@ class RestoreRecords:
             return None
         hold = _HOLD.decode_or_none(node.data, warn_about=self._path) or Hold("its record cannot be parsed", 0)
         return Versioned(hold, node.version)
+
+    async def roll_forward_state(self) -> Versioned[RollForwardState] | None:
+        """Return the progress of rolling forward, or None if the current hold, if any, does not ask for that."""
+        if (state := await self.rolling.state()) is None or (hold := await self.hold()) is None:
+            return None
+        return state if state.value.hold_ms == hold.value.time_ms else None
 
     async def suspend_gc(self, hold: Hold) -> None:
         """Suspend garbage collection: create the hold, or widen an existing one that is only a suspicion."""
@@ -118,21 +128,26 @@ class RestoreRecords:
         directory = await self._tree.get(self._directory, fresh=True)
         if directory is None or (status := await self.status()) is None or status.hold.value != hold or status.risks():
             return False
+        if status.rolling is not None and status.rolling.needs_review:
+            return False
         with suppress(RecordChanged, NoSuchRecord):
             no_new_survey = Check(self._directory, directory.version)
             await self._tree.commit([no_new_survey, Delete(self._path, status.hold.version)])
+            await self.rolling.clear()
             return True
         return False
 
     async def resume_gc(self, expected: Version) -> None:
         await self._tree.delete(self._path, expected)
+        await self.rolling.clear()
 
     async def status(self) -> HoldStatus | None:
         """Return the garbage collection hold and the bookies' reports, or None without a hold or a suspicion."""
         hold = await self.hold_or_suspicion()
         if hold is None:
             return None
-        status = HoldStatus(hold, {}, [], self._driver.restores.id_warning)
+        rolling = await self.roll_forward_state()
+        status = HoldStatus(hold, {}, [], self._driver.restores.id_warning, rolling.value if rolling else None)
         reporting = await self.bookies.with_witness()
         members = (await self._driver.discovery.list_all()).value
         for bookie in sorted(members | reporting):  # a bookie that joined after the backup has no cookie

@@ -9,9 +9,11 @@ from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
 from .names.shared_reads import SharedReads
+from .restore_gate import RestoreGate, RollForward
 from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy
 from .segments.ledgers import Replication, StreamLedgers
+from .segments.receipts import Receipts
 from .settings import SettingsRecord, StreamSettings
 
 
@@ -26,10 +28,13 @@ class NamespaceContext:
         replication: Replication | None,
         client_id: str | None,
         federated: bool,
+        roll_forward: RollForward | None = None,
     ) -> None:
         self.client = client
         self.runtime = client.context.runtime
+        in_cluster_store = tree is client.context.driver.tree
         self.tree = tree = SharedReads(tree, self.runtime)
+        self.gate = RestoreGate(client, tree if in_cluster_store else client.context.driver.tree, path, roll_forward)
         self.path = path
         self.logs = Logs(tree, path)
         self.federation = Federation(tree, path) if federated else None
@@ -69,6 +74,10 @@ class NamespaceContext:
         own = self.ledgers.replication
         custom_metadata = policy.placement.metadata() if policy.placement else {}
         return self.ledgers.like(policy.applied_to(own) if self._uses_stored_replication else own, custom_metadata)
+
+    def receipts(self, policy: StreamPolicy) -> Receipts:
+        """Return the namespace's receipts. New ones are replicated like the segments of a stream with this policy."""
+        return Receipts(self.client, self.tree, self.path, self.ledgers_for(policy))
 
     async def ledgers_of(self, name: str) -> StreamLedgers:
         """Return the ledger factory for a stream's new segments."""

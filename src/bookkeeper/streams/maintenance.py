@@ -17,6 +17,7 @@ from ..runtime import guarded
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .publishing.collecting import Collected, Collector
+from .retention.policies import StreamPolicy
 from .retention.truncation import Retained
 from .segments.abandoned import is_unattended
 from .segments.orphans import OrphanCollector, Orphans
@@ -25,6 +26,8 @@ from .stream import Stream
 log = logging.getLogger(__name__)
 
 LEADER = ".config/leader"
+
+RESTORE_RETRY_SECONDS = 5.0
 
 RECOVERED_AT_ONCE = 64
 """Streams that are checked for a dead writer concurrently."""
@@ -90,6 +93,7 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
         orphans = await collector.collect(orphan_grace)
     except BookKeeperError as error:
         log.warning("could not clean up after crashed writers: %s", error)
+    await context.receipts(StreamPolicy()).expire()
     return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans, compacted)
 
 
@@ -125,8 +129,8 @@ async def lead(context: NamespaceContext, round_: Callable[[], Awaitable[Maintai
                 finally:
                     await lock.release()
             except BookKeeperError as error:
-                log.warning("maintenance of streams was interrupted, and resumes in %g s: %s", interval, error)
-        await asyncio.sleep(interval)
+                log.warning("maintenance of streams was interrupted, and resumes within %g s: %s", interval, error)
+        await asyncio.sleep(min(interval, RESTORE_RETRY_SECONDS) if context.gate.pending else interval)
 
 
 async def _pause(seconds: float, ended: asyncio.Event) -> None:

@@ -19,6 +19,7 @@ from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError, StreamNotFoundError
 from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
+from .formats.label import Kind, Label, LedgerLabel, StreamLabel
 from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, encode_segment
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
@@ -67,6 +68,9 @@ class NamedSegments:
         self._life: int | None = None
         self.new_status = 0
         """Status flags for the segments that `start` creates."""
+        self.description: StreamLabel | None = None
+        """The stream's part of each new segment's label. A writer needs it."""
+        self._last_completed: SegmentMetadata | None = None
         self.windowed = False
         """Whether `load` may omit the older segments of a long stream, as a writer does not need them."""
         self.rereads_counters = False
@@ -122,6 +126,7 @@ class NamedSegments:
         segments = await self._segments(head, allocator)
         allocator.protect(segment.ledger_id for segment in segments)
         self._last = segments[-1] if segments else None
+        self._last_completed = next((each for each in reversed(segments) if each.completed), None)
         self._tagged = self._tagged or any(segment.status & TAGGED for segment in segments)
         if self._reloaded:
             if segments and (segments[-1].ledger_id, segments[-1].completed_ms) not in self._own:
@@ -297,6 +302,12 @@ class NamedSegments:
         self._readers_list.created(seen, inprogress_name(number), data)
         return segment, ledger
 
+    def label(self, segment: SegmentMetadata, ledger: LedgerWriter) -> bytes:
+        """Return the encoded label of a new segment whose predecessor is completed."""
+        assert self.description is not None
+        stream = self.description.with_segments(self._last_completed, segment)
+        return Label(Kind.SEGMENT, self._paths.namespace, [stream], [LedgerLabel.of(ledger.metadata)]).encode()
+
     async def complete(self, segment: SegmentMetadata) -> None:
         """Mark a segment as completed once its ledger is closed."""
         [segment] = await self._with_confirmed_times([segment])
@@ -305,18 +316,21 @@ class NamedSegments:
         data, before, seen = encode_segment(segment), self._list.listing, self._readers_list.listing
         had_own_end, self._has_own_end = self._has_own_end, False
         await head.complete(segment.number, data, last_txid=segment.last_txid)
+        self._last_completed = segment
         self._has_own_end = self._list.completed(before, segment.number, data) and had_own_end
         self._readers_list.created(seen, completed_name(segment.number), data)
 
-    async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
-        """Return the metadata operations that append completed segments. Do not reuse `self` after committing them."""
+    async def attach(self, segments: Sequence[SegmentMetadata]) -> tuple[list[Operation], list[SegmentMetadata]]:
+        """Return the metadata operations that append completed segments, and the segments with their final flags. Do
+        not reuse `self` after committing the operations."""
         head, _ = await self._owned()
         await self._page(len(segments))
         segments = await self._with_tags(await self._with_confirmed_times(segments))
-        return head.attach(
+        operations = head.attach(
             [(segment.number, encode_segment(segment)) for segment in segments],
             last_txid=max(segment.last_txid for segment in segments),
         )
+        return operations, segments
 
     async def remove(self, segment: SegmentMetadata) -> None:
         """Delete an empty open segment, then its ledger. After a crash in between, maintenance deletes the ledger.

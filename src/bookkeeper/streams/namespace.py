@@ -18,6 +18,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from .operations import Streams
+from .restore_gate import RollForward
 
 if TYPE_CHECKING:  # loaded on first use, so that programs without topics start sooner
     from .topics.access_admin import AclAdmin, UserAdmin
@@ -27,6 +28,14 @@ if TYPE_CHECKING:  # loaded on first use, so that programs without topics start 
 
 class Namespace(Streams):
     """A set of named streams and Kafka topics, returned by `open_namespace`. An async context manager."""
+
+    def _roller(self) -> RollForward:
+        async def roll() -> None:
+            from .restoring.roll_forward import roll_forward
+
+            await roll_forward(self.context.client, passwords=[self.context.ledgers.replication.password])
+
+        return roll
 
     @cached_property
     def topics(self) -> TopicAdmin:

@@ -90,7 +90,11 @@ async def _open(
             uri = await current_uri(store, address.store, bound_at, binding)
             client = await opened.enter_async_context(connect(uri, config=config, runtime=runtime))
         await check_cluster(client, tree, bound_at, binding, record=create)
-        return Namespace(client, tree, path, replication, client_id, opened.pop_all(), federated=binding.federated)
+        owned = AsyncExitStack()
+        namespace = Namespace(client, tree, path, replication, client_id, owned, federated=binding.federated)
+        await namespace.context.gate.try_enter()
+        owned.push_async_exit(opened.pop_all())
+        return namespace
 
 
 def _here() -> OwnerLoop:

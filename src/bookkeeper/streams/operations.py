@@ -47,6 +47,7 @@ from .reading.reader import EARLIEST, Record, StreamReader, TxId
 from .reading.starts import StartAt, checked_position, checked_start
 from .reading.subscriptions import Subscriptions
 from .reading.verify import CheckedSegment, verify_stream
+from .restore_gate import RollForward
 from .retention.choice import RetentionPolicy
 from .retention.offloaded import Offloaded, OffloadIndex
 from .retention.policies import StreamPolicy
@@ -115,9 +116,13 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
     ) -> None:
         self.path = path
         """The namespace's path in its metadata store."""
-        self.context = NamespaceContext(client, tree, path, replication, client_id, federated)
+        self.context = NamespaceContext(client, tree, path, replication, client_id, federated, self._roller())
         self._opened = opened
         self._closed = False
+
+    def _roller(self) -> RollForward | None:
+        """Return the function that rolls a restored store forward. It needs topics, so `Namespace` provides it."""
+        return None
 
     async def __aenter__(self) -> Self:
         return self
@@ -348,6 +353,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
           later call. If this time is too short, a live writer can fail with `NotOwnerError`, but no record is lost.
         """
         _check_grace(orphan_grace)
+        await self.context.gate.enter()
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
@@ -661,7 +667,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
 
         Returns the deleted segments. Raises `StreamNotFoundError`, `StreamConflictError`.
         """
-        return await (await self._writable(name)).truncation().release(segments)
+        return await (await self._writable(name)).release_offloaded(segments)
 
     def _offloads(self, name: str) -> OffloadIndex:
         """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""

@@ -17,7 +17,8 @@ from ..metadata.tree import Check, Operation, RecordTree
 from ..record_format import RecordFormat
 from .errors import SchemaError
 from .formats.keyed import Codec
-from .names.logs import Logs
+from .formats.label import StreamLabel
+from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
 from .policies.compaction import CompactionPolicy, MergingPolicy
 from .retention.choice import RetentionPolicy
@@ -150,10 +151,10 @@ class StreamSettings(SettingsRecord):
         """Return the effective policy: the stream's own over the namespace's."""
         return decode_policy(await self._records.effective(self._name), self._name)
 
-    async def policy_and_schema(self) -> tuple[StreamPolicy, StreamSchema | None]:
-        """Return the effective policy and the schema, reading the namespace's and the stream's settings once."""
+    async def describe(self, records: LogRecords) -> StreamLabel:
+        """Return the stream's identity with its own and the namespace's settings, which are read together."""
         defaults, own = await self._records.defaults_and_own(self._name)
-        return decode_policy(defaults | own, self._name), _schema_in(own)
+        return StreamLabel(self._name, records.life, own, defaults, records.topic_mark)
 
     async def keyed(self) -> bool:
         """Return whether the stream's records have keys and headers, even if the rest of its policy is invalid."""
@@ -206,7 +207,7 @@ class StreamSettings(SettingsRecord):
 
     async def schema(self) -> StreamSchema | None:
         """Return the stream's row schema, or None if it has none."""
-        return _schema_in(await self.own())
+        return schema_in(await self.own())
 
     async def schema_for(self, row: DataType, *, convert: bool = False) -> StreamSchema:
         """Return the stream's schema extended to fit the columns in `row`, without storing it. Raises `SchemaError`."""
@@ -258,5 +259,10 @@ def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:
     return schema
 
 
-def _schema_in(settings: Mapping[str, Any]) -> StreamSchema | None:
+def policy_of(stream: StreamLabel) -> StreamPolicy:
+    """Return the effective policy of a described stream."""
+    return decode_policy(stream.defaults | stream.settings, stream.name)
+
+
+def schema_in(settings: Mapping[str, Any]) -> StreamSchema | None:
     return StreamSchema.from_json(settings[SCHEMA]) if SCHEMA in settings else None

@@ -8,8 +8,9 @@ So a decision made for one stream is never applied to its successor (spec stream
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from ..errors import BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
@@ -20,7 +21,8 @@ from .compaction.source import Pause
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
-from .formats.segment import NO_LEDGER, decode_segment
+from .formats.label import Kind, Label
+from .formats.segment import NO_LEDGER, SegmentMetadata, decode_segment
 from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
@@ -34,7 +36,7 @@ from .reading.history import History
 from .reading.segment_list import retained
 from .reading.subscriptions import Subscriptions
 from .retention.choice import RetentionMode, RetentionPolicy
-from .retention.offloaded import OffloadIndex
+from .retention.offloaded import OffloadIndex, encode_offloaded
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import Retained, Truncation
 from .segments.abandoned import Abandoned
@@ -42,9 +44,12 @@ from .segments.ledgers import LedgerCheck, is_unused, stores
 from .segments.orphans import GRACE_SECONDS
 from .segments.recovery import recover_stream
 from .segments.tags import check_position
+from .settings import policy_of, schema_in
 from .writing.writer import StreamWriter, open_writer
 
 log = logging.getLogger(__name__)
+
+OFFLOADS_PER_RECEIPT = 1000
 
 NEVER_MS = -(1 << 62)
 """A current time at which no segment has expired."""
@@ -73,6 +78,8 @@ class Stream:
 
         - `life`: the expected unique id of the stream. A stream recreated under this name then counts as not found.
         """
+        if context.gate.pending and context.gate.stops_readers:
+            await context.gate.enter()
         logs = await context.locate(name)
         records = await logs.load(name)
         records.check_life(life)
@@ -97,6 +104,7 @@ class Stream:
     async def lock(self, timeout: float | None) -> LogLock:
         """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
         self.context.check_writable()
+        await self.context.gate.enter()
         await self.segments.check_identity()  # queueing for a successor's lock would disturb its writer
         lock = self.context.new_lock(self.paths.lock)
         await lock.acquire(timeout)
@@ -114,13 +122,15 @@ class Stream:
         cannot be opened. The function `policy` derives the writer's settings from the stream's stored policy, and
         `status` gives the flags to set in each new segment's metadata."""
         try:
-            stored, schema = await self.settings.policy_and_schema()
+            description = await self.settings.describe(self.records)
+            stored, schema = policy_of(description), schema_in(description.settings)
         except BaseException:
             await lock.release()
             raise
         stores_groups = self.name.startswith(f"{GROUP_LOGS}/")  # consumers must be able to drain a full cluster
         store = self.segments.owned(lock, self.context.ledgers_for(stored).prioritised(stores_groups))
         store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
+        store.description = description
         runtime, keyed = self.context.runtime, stored.codec is Codec.KV1
         writer = await open_writer(
             runtime, store, policy(stored), keyed=keyed, schema=schema, reopen_timeout=reopen_timeout, lock=lock
@@ -255,6 +265,16 @@ class Stream:
         begins = await truncation.truncate(before.tagged(None))
         return Retained(begins, await truncation.free() if delete else ())
 
+    async def release_offloaded(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+        """Delete and return offloaded segments, after storing receipts from which a restore finds their files."""
+        truncation, stream = self.truncation(), await self.settings.describe(self.records)
+        for start in range(0, len(segments), OFFLOADS_PER_RECEIPT):
+            some = segments[start : start + OFFLOADS_PER_RECEIPT]
+            copies = await self.offloads.load(range(some[0].number, some[-1].number + 1))
+            label = replace(stream, offloads=[encode_offloaded(each).decode() for each in copies.values()])
+            await self.context.receipts(policy_of(stream)).store(Label(Kind.RECEIPT, self.paths.namespace, [label], []))
+        return await truncation.release(segments)
+
     async def overtaken(self, before: DLSN) -> list[str]:
         """Return the subscribers that have not read all records that a truncation would hide. It only serves warnings,
         so it returns none if they cannot be read."""
@@ -286,7 +306,14 @@ class Stream:
 
         Callers must read the policy after loading the stream, to avoid using that of a deleted stream of the same name.
         """
-        runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=in_force)
+
+        async def may_delete() -> bool:
+            if await self.context.client.context.driver.gc_suspended():  # the restored policy may be outdated
+                log.info("stream %s: nothing expires until `bookkeeper metadata resume-gc`", self.name)
+                return False
+            return in_force is None or await in_force()
+
+        runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=may_delete)
         if policy.age_limit is not None:
             await self._complete_expired(policy.age_limit)
         if policy.max_age is None or policy.mode is RetentionMode.NONE:
@@ -311,6 +338,7 @@ class Stream:
 async def rename_stream(context: NamespaceContext, old: str, new: str, lock_timeout: float | None) -> None:
     """Rename a stream under its write lock. Not a `Stream` method, because a half-renamed stream cannot be loaded."""
     context.check_writable()
+    await context.gate.enter()
     source, target = context.logs.paths(old), context.logs.paths(new)
     if not await context.logs.exists(old):
         raise StreamNotFoundError(f"there is no stream {old} in {context.path}")

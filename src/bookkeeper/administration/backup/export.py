@@ -33,6 +33,7 @@ from ...metadata.formats.backup import (
     Mark,
     TreeNode,
 )
+from ...metadata.restores import RestoreRecords
 from ...metadata.scan import StoredLedger
 from ...metadata.walking import AT_ONCE, concurrently
 from ...streams.names.paths import IDENTIFIER
@@ -52,6 +53,8 @@ async def write_backup(
 ) -> None:
     """Write the cluster's metadata and these namespaces to an open file. Raises `MetadataError`, `OSError`."""
     writer, written = BackupWriter(file.write), 0
+    if await RestoreRecords(driver, header.instance_id).hold() is None:  # else the store itself may lack streams
+        header = header.model_copy(update={"first_id": await driver.restores.next_id()})
     writer.add(header)
     async with aclosing(_records(driver, namespaces)) as records:
         async for record in records:

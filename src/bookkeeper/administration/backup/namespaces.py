@@ -49,7 +49,9 @@ from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_
 ROUNDS = 5
 """How often a backup catches up with changes. Those that it then lacks count as made after the backup."""
 
-_CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.offload/[^/]+)/[^/]+)$")
+_CHILDLESS = re.compile(
+    rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.(offload|receipts)/[^/]+)/[^/]+)$"
+)
 _NAMED_BY_ID = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
 
 

@@ -177,10 +177,16 @@ class Authorizer:
                 self.index = AclIndex(stored.acls, self._allow_unlisted, stored.inert)
             return stored.acls
 
+    def is_closed(self, kind: ResourceType, name: str) -> bool:
+        """Return whether this is a topic that a restore has brought back without the ACLs that protected it."""
+        return name in self._namespace.context.gate.new_topics and kind == TOPIC
+
     def deny(self, client: _Client, operation: Operation, kind: ResourceType, name: str) -> KafkaError:
         """Count and log a denial, and return the client's error."""
         self.denials[kind, operation] += 1
         text = f"{client[0]!r} at {client[1]} is denied {operation.label} on {kind.label} {name[:LONG_NAME]!r}"
+        if self.is_closed(kind, name):
+            text += ", which is newer than the restored ACLs: review them, then run `bookkeeper metadata resume-gc`"
         if (period := self._namespace.context.runtime.now() // LOG_SECONDS) != self._log_period:
             self._log_period, self._logged = period, set()
         if is_new := text not in self._logged and len(self._logged) < MAX_LOGGED:
@@ -202,7 +208,10 @@ class Access:
 
     def allows(self, operation: Operation, kind: ResourceType, name: str = CLUSTER_NAME) -> bool:
         """Return whether an operation is allowed, without recording a denial. Listings use this."""
-        return self._unrestricted or bool(self._authorizer.index.operations(self._client, kind, name) >> operation & 1)
+        if self._unrestricted:
+            return True
+        allowed = self._authorizer.index.operations(self._client, kind, name) >> operation & 1
+        return bool(allowed) and not self._authorizer.is_closed(kind, name)
 
     def denial(self, operation: Operation, kind: ResourceType, name: str = CLUSTER_NAME) -> KafkaError | None:
         """Return None if an operation is allowed. Otherwise record the denial and return the client's error."""

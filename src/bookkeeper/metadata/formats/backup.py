@@ -45,6 +45,8 @@ class Header(_Line):
     instance_id: str
     time_ms: int
     layout: LedgerLayout | None
+    first_id: LedgerId = 0
+    """The ledger id counter at the start, or 0. Streams that are created later have no lower id."""
 
 
 class Cluster(_Line):

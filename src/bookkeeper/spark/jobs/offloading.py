@@ -377,7 +377,7 @@ async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMet
     read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
     if len(read) < len(plan.doomed):
         plan.kept = {**_named(plan.name, plan.doomed[len(read)]), "reason": "a subscriber has not read past it"}
-    return await (await Stream.load(namespace.context, plan.name)).truncation().release(read)
+    return await (await Stream.load(namespace.context, plan.name)).release_offloaded(read)
 
 
 async def _unread(namespace: Namespace, name: str) -> DLSN | None:

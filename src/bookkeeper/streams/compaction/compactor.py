@@ -39,6 +39,7 @@ from ..retention import paging
 from ..retention.merge_choice import BUDGET_SHARE, MergeChoice, MergeRule, Run, mergeable, unmeasured
 from ..retention.policies import LAST_GRACE
 from ..retention.truncation import Truncation
+from ..settings import policy_of
 from .choice import Choice
 from .ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
 from .marking import Superseded, groups
@@ -139,6 +140,8 @@ class Compactor:
         leftovers = await list_leftovers(context.tree, self._paths)
         if grace is None and not leftovers:
             return self._result
+        if await context.client.context.driver.gc_suspended():  # the restored policy and leftovers may be outdated
+            return Compacted(due_in=RETRY_SECONDS)
         if grace is None and isinstance(last := (await self._settings.own()).get(LAST_GRACE), int | float):
             grace = last
         if (now := await context.ledgers.clock.read(fresh=True)) is None or now.latest - now.earliest > MAX_DOUBT_MS:
@@ -172,8 +175,6 @@ class Compactor:
         """Delete compaction's leftover ledgers whose grace period is over. Return the seconds until more are due."""
         if not records:
             return math.inf
-        if await self._context.client.context.driver.gc_suspended():  # restored records may name a record's only copy
-            return RETRY_SECONDS
         segments = await self._history.segments()  # also proves that the records are not a later stream's
         if grace is not None and self._in_force is not None and not await self._in_force():
             return 0.0
@@ -293,8 +294,9 @@ class Compactor:
     async def _publishing(self, planned: Sequence[SegmentMetadata]) -> AsyncIterator[tuple[Publication, Source]]:
         """Prepare to rewrite segments, and discard the unpublished ledgers if that fails."""
         await self._truncation.finish()
-        ledgers = (await self._context.ledgers_of(self._paths.name)).prioritised(self._high_priority)
-        publication = Publication(self._context.tree, self._records, ledgers, planned, self._latest_ms)
+        stream = await self._settings.describe(self._records)
+        ledgers = self._context.ledgers_for(policy_of(stream)).prioritised(self._high_priority)
+        publication = Publication(self._context.tree, self._records, stream, ledgers, planned, self._latest_ms)
         source = Source(self._history, partial(self._step, publication))
         try:
             yield publication, source
@@ -376,8 +378,9 @@ class Compactor:
                             wanted = [kept and (at == final or not is_tombstone(data)) for at, (kept, data) in rows]
                         await writer.add(block, wanted)
             await writer.finish(await source.producer_state(segment) if has_state else ())
-        cleaned = Cleaned(cleaned.time_ms, writer.tombstones, writer.bytes)
-        return replace(segment, cleaned=cleaned, survivors=await self._survivors(segment, writer))
+            cleaned = Cleaned(cleaned.time_ms, writer.tombstones, writer.bytes)
+            copy = replace(segment, cleaned=cleaned, survivors=await self._survivors(segment, writer))
+            return await publication.label(copy, writer.ledger)
 
     async def _survivors(self, segment: SegmentMetadata, writer: SurvivorWriter) -> Survivors:
         if segment.survivors is None:

@@ -42,10 +42,10 @@ async def merge(
             members += [own] if part.merged is None else part.members.rows()
             entries, records, counted = entries + count, records + part.records, counted + size
         await writer.finish(())
-    assert writer.records == sum(part.stored_records for part in parts)
-    ledger_id = NO_LEDGER if writer.ledger is None else writer.ledger.id
-    copy = Survivors(ledger_id, writer.blocks, writer.records, entries, 0, 0, 0)
-    return joined(parts, members, copy, level, (writer.bytes, counted))
+        assert writer.records == sum(part.stored_records for part in parts)
+        ledger_id = NO_LEDGER if writer.ledger is None else writer.ledger.id
+        copy = Survivors(ledger_id, writer.blocks, writer.records, entries, 0, 0, 0)
+        return await publication.label(joined(parts, members, copy, level, (writer.bytes, counted)), writer.ledger)
 
 
 async def _extent(part: SegmentMetadata, ledgers: StreamLedgers) -> tuple[int, int]:

@@ -17,6 +17,7 @@ from itertools import chain
 from ...client.writer import LedgerWriter
 from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
 from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
+from ..formats.label import Kind, Label, LedgerLabel, StreamLabel, with_size
 from ..formats.segment import SegmentMetadata
 from ..names.logs import LogRecords
 from ..names.segments import CODEC, SegmentList
@@ -46,6 +47,7 @@ class Publication:
         self,
         tree: RecordTree,
         records: LogRecords,
+        description: StreamLabel,
         ledgers: StreamLedgers,
         planned: Sequence[SegmentMetadata],
         latest_ms: Callable[[], int],
@@ -54,6 +56,7 @@ class Publication:
         self._tree = tree
         self._paths = records.paths
         self._exists = Check(records.paths.truncation(records.life))
+        self._description = description
         self._ledgers = ledgers
         self._latest_ms = latest_ms
         self._leftovers = Leftovers(tree, self._paths, ledgers)
@@ -81,6 +84,15 @@ class Publication:
                 await recorded.delete(ledger.id)
             raise
         return ledger
+
+    async def label(self, copy: SegmentMetadata, ledger: LedgerWriter | None) -> SegmentMetadata:
+        """End a complete copy's ledger with its label, and return the copy's metadata with the final size."""
+        if ledger is None:
+            return copy
+        stream = self._description.with_segments(None, _dated(copy, self._latest_ms()))
+        label = Label(Kind.COPY, self._paths.namespace, [stream], [LedgerLabel.of(ledger.metadata)])
+        await ledger.append(label.as_entry(copy.last_txid, copy.records))
+        return with_size(copy, ledger.length)
 
     async def keep_alive(self) -> None:
         """Store a heartbeat for each ledger that this compaction has not yet committed, so that cleanup keeps it.

@@ -72,6 +72,8 @@ class LogRecords:
     """Whether the stream has given up segment numbers that held records, or was renamed to or from a used name."""
     retired: bool = False
     """Whether the stream's name may have belonged to an earlier stream that had segments."""
+    topic_mark: str | None = None
+    """The random value from which the topic's id derives, if a broker has adopted the stream."""
 
     def check_life(self, life: int | None) -> None:
         """Raise `StreamNotFoundError` if the stream was deleted and recreated since its identity `life` was read."""
@@ -117,8 +119,8 @@ class Logs:
         """Read a stream's identity, highest segment and txid. Raises `StreamNotFoundError`, `StreamMetadataError`."""
         paths = self.paths(name)
         wanted = (paths.root, paths.segments, paths.max_txid, paths.allocation, paths.version)
-        *nodes, reused, retired = await self._tree.get_fresh(
-            (*wanted, paths.lock, paths.read_lock, paths.reused, paths.retired)
+        *nodes, reused, retired, topic = await self._tree.get_fresh(
+            (*wanted, paths.lock, paths.read_lock, paths.reused, paths.retired, paths.topic)
         )
         there = [node for node in nodes if node is not None]
         if len(there) < len(nodes):
@@ -134,6 +136,7 @@ class Logs:
             version.write_id,
             reused is not None,
             retired is not None,
+            None if topic is None else topic.data.decode("latin-1"),
         )
 
     async def max_segment(self, name: str) -> int:

@@ -11,6 +11,9 @@ transaction. After a crash, the sink's next publisher or the garbage collector f
 
 If a transaction's response is lost, the marker shows whether it committed. A publish that names no sink has no marker,
 and checks instead whether one of its ledgers has become a segment.
+
+Each transaction gets a receipt (`segments.receipts`), from which a restore repeats it. A client that finds its publish
+done confirms that in another receipt, because the first publisher may have died before it could.
 """
 
 from __future__ import annotations
@@ -35,11 +38,14 @@ from ...errors import (
 )
 from ...metadata.tree import Create, Delete, Operation, Write
 from ...metadata.versions import Version
+from ...metadata.walking import gather_bounded
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError
+from ..formats.label import Kind, Label, LedgerLabel, StreamLabel, as_written
 from ..names.lock import LogLock
 from ..segments.recovery import recover_stream
+from ..settings import policy_of
 from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
@@ -111,6 +117,7 @@ class Publisher:
         self._context = context
         self._ledgers = context.ledgers
         self._runtime = context.runtime
+        self._checked: dict[int, LedgerLabel] = {}
 
     async def publish(
         self,
@@ -143,6 +150,7 @@ class Publisher:
                         f"sink {key.sink} has published epoch {key.epoch} without stream {others[0]}; use a separate "
                         "sink for each write"
                     )
+                await self.confirm(key.sink, marker)
                 return Published(True, marker.streams)
             if attempt == 0:
                 await self._check_ledgers(drafts)
@@ -166,6 +174,7 @@ class Publisher:
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
         """Return the record of a sink's latest commit, and its metadata version. Raises `StreamMetadataError`."""
+        await self._context.gate.enter()
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -199,10 +208,35 @@ class Publisher:
             if not found.closed or found.last_entry_id != draft.last_entry:
                 end = f"closed with entry {found.last_entry_id}" if found.closed else "not closed"
                 raise IncorrectParameterError(f"ledger {draft.ledger_id} is {end}, its draft says {draft.last_entry}")
+            self._checked[draft.ledger_id] = LedgerLabel.of(found)
 
         every = [draft for some in drafts.values() for draft in some]
         for start in range(0, len(every), CHECKED_AT_ONCE):
             await asyncio.gather(*map(check, every[start : start + CHECKED_AT_ONCE]))
+
+    async def confirm(self, sink: str, marker: Marker) -> None:
+        """Store a receipt for a publish that another attempt has committed. Call this before acknowledging it."""
+        await self._commit([], self._label([], sink, marker), dict.fromkeys(marker.streams, ()))
+
+    def _label(self, streams: list[StreamLabel], sink: str | None = None, marker: Marker | None = None) -> Label:
+        text = None if marker is None else encode_marker(marker).decode()
+        return Label(Kind.RECEIPT, self._namespace, streams, [], sink, text)
+
+    async def _commit(self, operations: Sequence[Operation], label: Label, drafts: Drafts) -> None:
+        """Commit a transaction with a receipt, which gets as many replicas as the safest of the streams."""
+
+        async def describe(draft: SegmentDraft) -> LedgerLabel:
+            return self._checked.get(draft.ledger_id) or LedgerLabel.of(await self._ledgers.metadata(draft.ledger_id))
+
+        context, every = self._context, [draft for some in drafts.values() for draft in some]
+        policies = [*map(policy_of, label.streams)] or [await context.settings(name).policy() for name in drafts]
+        async with AsyncExitStack() as receipt:
+            if policies:  # an empty epoch can be published again without harm
+                policy = max(policies, key=lambda each: context.ledgers_for(each).replication.ack_quorum)
+                label = replace(label, ledgers=await gather_bounded(describe, every, CHECKED_AT_ONCE))
+                await receipt.enter_async_context(context.receipts(policy).around(label))
+            if operations:
+                await self._tree.commit(operations)
 
     # --- one publish, by the owner of its streams ---
 
@@ -210,10 +244,11 @@ class Publisher:
         """Make one attempt to append staged ledgers as segments to streams whose locks are held. Return the result, or
         None if the caller must try again. Raises `RecordRefused` on a metadata conflict."""
         now_ms = self._runtime.wall_ms()
-        operations, streams = await self._attach(
+        operations, streams, labels = await self._attach(
             order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
         )
         if operations is None and order.key is None:
+            await self._commit([], self._label(labels), {})
             return Published(True, streams)
         if operations is None:
             raise IncorrectParameterError("these ledgers are segments already, from another epoch")
@@ -229,7 +264,8 @@ class Publisher:
         marker = self._marker(order.key, run, streams, now_ms)
         operations += self._closing(order, marker, run)
         if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.fits(operations):
-            await self._tree.commit(operations)
+            label = self._label(labels, order.key.sink if order.key else None, marker)
+            await self._commit(operations, replace(label, overwrites=order.supersede or None), order.drafts)
             return Published(False, streams)
         if order.supersede:
             raise RecordTooLarge(
@@ -238,21 +274,23 @@ class Publisher:
             )
         if order.key is None or marker is None:
             raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
-        await self._intend(order, marker, run)
+        await self._intend(order, marker, run, [replace(each, segments=[]) for each in labels])
         await self.finish(order.key.sink, None, locks)
         done, _ = await self.load(order.key.sink)
         return Published(False, done.streams) if done is not None else None
 
     async def _attach(
         self, drafts: Drafts, locks: Locks, now_ms: int, *, decided: bool, keyed: bool = False
-    ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
-        """Return the metadata operations that append closed ledgers to streams as segments, and each stream's first and
-        last new segment number. The operations are None if the ledgers were already appended."""
+    ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]], list[StreamLabel]]:
+        """Return the metadata operations that append closed ledgers to streams as segments, each stream's first and
+        last new segment number, and its label. The operations are None if the ledgers were already appended."""
         operations: list[Operation] = []
         placed: dict[str, tuple[int, int]] = {}
         before: dict[str, tuple[int, int]] = {}
+        labels: list[StreamLabel] = []
         for name, some in sorted(drafts.items()):
             stream, lock = locks[name]
+            description = await stream.settings.describe(stream.records)
             store = stream.segments.owned(lock)
             if not decided and keyed and all(draft.staged for draft in some):
                 store.read_only_newest(len(some))  # the marker and the tokens detect a repeated publish
@@ -260,15 +298,18 @@ class Publisher:
             state = await store.load()
             if (there := already_there(state, some)) is not None:
                 before[name] = there
+                holder = next(each for each in state.segments if each.last_number >= there[1])
+                labels.append(description.with_segments(as_written(holder, there[1])))
                 continue
             if not decided:
                 store.check_capacity(len(some))
-            segments = place(state, some, now_ms, decided=decided)
-            operations += await store.attach(segments)
+            attaching, segments = await store.attach(place(state, some, now_ms, decided=decided))
+            operations += attaching
+            labels.append(description.with_segments(state.segments[-1] if state.segments else None, *segments))
             placed[name] = segments[0].number, segments[-1].number
         if before and placed:
             raise IncorrectParameterError(f"the ledgers for {', '.join(before)} are segments already, the others not")
-        return (None, before) if before else (operations, placed)
+        return (None, before, labels) if before else (operations, placed, labels)
 
     def _marker(
         self, key: PublishKey | None, run: Run | None, streams: Mapping[str, tuple[int, int]], now_ms: int
@@ -294,7 +335,7 @@ class Publisher:
 
     # --- publishing in parts ---
 
-    async def _intend(self, order: _Attempt, marker: Marker, run: Run | None) -> None:
+    async def _intend(self, order: _Attempt, marker: Marker, run: Run | None, streams: list[StreamLabel]) -> None:
         """Store and commit a plan for appending more segments than fit in one metadata transaction, so that any client
         can finish the work. Raises `RecordRefused` on a conflict."""
         assert order.key is not None
@@ -306,7 +347,8 @@ class Publisher:
             await self._tree.create(part_path(own.path, number), part)
         intent = replace(marker, state=State.PUBLISHING, streams={}, parts=len(parts))
         taken = [each.becoming(RunState.TAKEN) for each in (own, run) if each is not None]
-        await self._tree.commit([Write(sink, encode_marker(intent), order.version), *taken])
+        label = replace(self._label(streams, order.key.sink, intent), parts=[part.decode() for part in parts])
+        await self._commit([Write(sink, encode_marker(intent), order.version), *taken], label, order.drafts)
 
     def _parts(self, drafts: Drafts, run: str) -> list[bytes]:
         """Split the segments to append into groups that each fit one metadata transaction; return each as JSON."""
@@ -372,7 +414,7 @@ class Publisher:
     async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Locks) -> bool:
         """Append the next group of segments of a multi-transaction commit. Return False if another client has already
         appended them. Raises `RecordRefused` on a conflict."""
-        operations, streams = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
+        operations, streams, labels = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
         if operations is None:
             return False
         marker = intent.marker
@@ -387,7 +429,7 @@ class Publisher:
         operations.append(Write(intent.path, encode_marker(counted), intent.version))
         if marker.staged is not None:
             operations += _token_deletions(drafts, run_path(intent.path, marker.epoch, marker.staged))
-        await self._tree.commit(operations)
+        await self._commit(operations, self._label(labels, intent.sink, counted), drafts)
         return True
 
 

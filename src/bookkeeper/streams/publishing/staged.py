@@ -28,6 +28,7 @@ from ..errors import (
     transmit_error,
 )
 from ..formats.entry import decode_entry
+from ..formats.label import flag_as_draft
 from ..formats.records import END_TXID, LARGEST_PAYLOAD
 from ..policies.writing import WritePolicy
 from ..segments.ledgers import StreamLedgers, marked_with
@@ -203,8 +204,9 @@ class StagedSegment(HidesInternals, internal="append_bodies append_large"):
 
     async def _send(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
+            payload = entry.payload if entry.number else flag_as_draft(entry.payload)
             try:
-                self._last = await self._ledger.write_soon(entry.number, entry.payload)
+                self._last = await self._ledger.write_soon(entry.number, payload)
             except BKError as error:
                 raise self._failed(error) from error
             self._size += len(entry.payload)

@@ -112,7 +112,7 @@ class OffloadIndex:
         paths = {number: f"{self._directory}/{number:018d}" for number in numbers if number not in known}
         for (number, path), node in zip(paths.items(), await self._tree.get_many([*paths.values()]), strict=True):
             if node is not None:
-                known[number] = _parse(node.data, path)
+                known[number] = decode_offloaded(node.data, path)
         return await self._retained([known[number] for number in numbers if number in known])
 
     async def _newest(self, count: int) -> tuple[list[Offloaded], int]:
@@ -163,7 +163,7 @@ class OffloadIndex:
         away."""
         path = f"{self._paths.offload(await self.life())}/{number:018d}"
         node = await self._tree.get(path)
-        return None if node is None else (await self._retained([_parse(node.data, path)])).get(number)
+        return None if node is None else (await self._retained([decode_offloaded(node.data, path)])).get(number)
 
     async def _retained(self, found: list[Offloaded]) -> Mapping[int, Offloaded]:
         mark = await read_mark(self._tree, self._paths) if found else None
@@ -188,7 +188,7 @@ class OffloadIndex:
         if await self._tree.get(self._paths.compaction) is not None:
             raise compacted_error(self._paths.name)
         directory = self._paths.offload(current)
-        path, data = f"{directory}/{copy.segment.number:018d}", _text(copy)
+        path, data = f"{directory}/{copy.segment.number:018d}", encode_offloaded(copy)
         await self._tree.make(directory)
         try:
             await self._tree.commit((Check(self._paths.root), Create(path, data)))
@@ -255,11 +255,11 @@ class _Stored(NamedTuple):
 _FORMAT = RecordFormat(_Stored, "offload record", Style.SORTED, StreamMetadataError)
 
 
-def _text(copy: Offloaded) -> bytes:
+def encode_offloaded(copy: Offloaded) -> bytes:
     others = (getattr(copy, name) for name in _Stored._fields[1:])
     return _FORMAT.encode(_Stored(encode_segment(copy.segment).decode(), *others))
 
 
-def _parse(data: bytes, path: str) -> Offloaded:
+def decode_offloaded(data: bytes, path: str) -> Offloaded:
     with _FORMAT.decoding(data, path) as found:
         return Offloaded(decode_segment(found.segment.encode()), *found[1:])

@@ -129,6 +129,10 @@ class StreamLedgers:
         other._replication, other._custom_metadata = replication, custom_metadata
         return other
 
+    def tagged(self, key: str) -> Self:
+        """Return a copy whose ledgers also have this key in their custom metadata."""
+        return self.like(self._replication, {**self._custom_metadata, key: b"1"})
+
     def prioritised(self, high_priority: bool) -> Self:
         """Return a copy whose `create_marked` uses full bookies too, if `high_priority` is set."""
         other = copy(self)

@@ -45,6 +45,9 @@ class SegmentStore(Protocol):
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Start a segment in a new ledger, and return it with the ledger's writer."""
 
+    def label(self, segment: SegmentMetadata, ledger: LedgerWriter) -> bytes:
+        """Return the encoded label of a new segment whose predecessor is completed."""
+
     def is_blocked(self, ledger: LedgerWriter) -> bool:
         """Return whether a ledger has read-only bookies, and too few in the cluster are writable for its ack quorum."""
 

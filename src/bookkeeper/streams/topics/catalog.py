@@ -55,8 +55,8 @@ from .growth import Growths
 from .lists import Contents, LargeTable
 from .members import exclude_old_brokers, lowest_level
 from .tables import FACTORS, Rows
-from .topic import DIRECTORY as DIRECTORY
 from .topic import (
+    DESCRIPTION,
     NO_LEADER,
     OFFSETS_TOPIC,
     Configs,
@@ -64,8 +64,10 @@ from .topic import (
     State,
     Topic,
     check_topic_name,
+    describe_topic,
     is_topic_name,
 )
+from .topic import DIRECTORY as DIRECTORY
 from .topic_list import TopicList
 
 log = logging.getLogger(__name__)
@@ -517,6 +519,7 @@ class Topics:
         settings = configured_settings(topic, own, (first or found).value, default)
         if first is not None and SCHEMA in first.value:
             settings[SCHEMA] = first.value[SCHEMA]
+        settings[DESCRIPTION] = describe_topic(topic)
         policy = decode_policy(settings, stream)
         if topic.name == OFFSETS_TOPIC:
             policy = replace(policy, retention=OFFSETS_RETENTION, codec=Codec.RAW)

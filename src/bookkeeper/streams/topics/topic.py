@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -170,3 +170,26 @@ def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
             name, topic_id, partitions, leaders, configs, Origin.STREAM if grown else origin, state, enabled
         )
     return topics
+
+
+DESCRIPTION = "topic"
+"""The key in a partition's settings that describes its topic. Labels copy it, so that a restore finds new topics."""
+
+_DESCRIPTION = RecordFormat(
+    Topic, "topic description", Style.SORTED, StreamMetadataError, transient=["leaders", "state"]
+)
+
+
+def describe_topic(topic: Topic) -> str:
+    """Encode a topic as it is once its pending change is finished, without its leaders."""
+    return _DESCRIPTION.encode(replace(topic, partitions=len(topic.leaders), configs=dict(topic.configs))).decode()
+
+
+def described_topic(stream: str, settings: Mapping[str, Any]) -> Topic | None:
+    """Return the topic in a stream's settings, unless the stream was renamed since. Raises `StreamMetadataError`."""
+    if not isinstance(text := settings.get(DESCRIPTION), str):
+        return None
+    topic = _DESCRIPTION.decode(text.encode(), stream, leaders=())
+    index = stream.removeprefix(f"{topic.name}/")
+    is_partition = stream == topic.stream(int(index) if index.isdecimal() and index != stream else 0)
+    return replace(topic, leaders=(NO_LEADER,) * topic.partitions) if is_partition else None

@@ -4,7 +4,8 @@ A segment is one ledger with one writer, and entries get their ids in the order 
 of a record is known when it is added, before anything is sent. Records are buffered in memory, and are encoded as one
 entry when together they exceed the write policy's `buffer_bytes`, when a record would make the entry too large for
 readers, and when the caller says so. Control records (internal ones, which readers skip) and the end-of-stream marker
-get entries of their own, unless the caller lays out the entries itself (`EncodedRecords`).
+get entries of their own, unless the caller lays out the entries itself (`EncodedRecords`). A segment's label ends
+its first entry, so it is stored atomically with the first records and moves none of them.
 
 A batch is split by a binary search on its cumulative sizes, so no Python code runs per record.
 """
@@ -18,8 +19,9 @@ from typing import NamedTuple, Protocol
 
 from ..dlsn import DLSN
 from ..errors import RecordTooLargeError
-from ..formats.codec import Compression
-from ..formats.entry import encode_entry
+from ..formats.codec import CODEC_BITS, Compression
+from ..formats.entry import HEADER as ENVELOPE
+from ..formats.entry import encode_entry, open_entry, producer_codec
 from ..formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
 from ..formats.records import (
     CONTROL,
@@ -30,6 +32,7 @@ from ..formats.records import (
     HEADER_SIZE,
     LARGEST_PAYLOAD,
     SET,
+    decode_records,
     encode_record,
     encode_records,
 )
@@ -118,6 +121,10 @@ class EntryPacker:
         """User records that went into entries: the position of the last one."""
         self.last: DLSN | None = None
         """The position of the last record that is not a control record."""
+        self.label = b""
+        """The payload of a control record that has yet to be added to the first entry."""
+        self.label_bytes = 0
+        """The bytes that the label has added to the ledger."""
         self._payloads: list[bytes] = []
         self._txids: list[int] = []
         self._bytes = 0
@@ -151,6 +158,8 @@ class EntryPacker:
                 self._txids += txids[start:stop]
                 self._bytes += ends[stop - 1] - before
                 start, before = stop, ends[stop - 1]
+            elif not self._payloads:
+                entries += self._make_room(ends[start] - before)
             if start < len(ends) or self._bytes > self._policy.buffer_bytes:
                 entries += self.seal()
         self.last_txid = txids[-1]
@@ -161,7 +170,16 @@ class EntryPacker:
         """Return the index at which to split a batch of records so that those before it fill the current entry."""
         used = self._bytes - before
         stop = min(bisect_right(ends, self._policy.buffer_bytes - used, start) + 1, len(ends))
-        return stop if ends[stop - 1] + used <= LARGEST_BODY else stop - 1
+        return stop if ends[stop - 1] + used <= self._room else bisect_right(ends, self._room - used, start)
+
+    @property
+    def _room(self) -> int:
+        """The most bytes of records in the current entry."""
+        return LARGEST_BODY - HEADER_SIZE - len(self.label) if self.label else LARGEST_BODY
+
+    def _make_room(self, size: int) -> list[Entry]:
+        """Give the label an entry of its own if it does not fit beside `size` bytes of records."""
+        return [self._numbered(encode_entry(b""), 0)] if self.label and size > self._room else []
 
     def add_sets(self, payloads: Sequence[bytes], txid: int) -> tuple[list[Entry], list[Run]]:
         """Pack records into DistributedLog record sets, one per entry. Return the entries and the record positions."""
@@ -174,6 +192,7 @@ class EntryPacker:
             stop = max(bisect_right(ends, before + room, start), start + 1)
             count = stop - start
             data = encode_set(payloads[start:stop], self._policy.compression)
+            entries += self._make_room(HEADER_SIZE + len(data))
             runs.append(Run(self._position(self._segment, self.next_entry, 0), count))
             self.last = DLSN(self._segment, self.next_entry, count - 1)
             entries.append(self._entry(encode_record(data, txid, self.sealed_records + 1, SET), count))
@@ -191,6 +210,8 @@ class EntryPacker:
         """Add caller-encoded records after any buffered ones. Return the entries to send and the new positions."""
         entries, runs = self.seal(), []
         for payload, count, slot in records.encode(self.sealed_records, self.next_entry):
+            if self.label:
+                entries += self._make_room(len(open_entry(payload)))
             if count:
                 runs.append(Run(self._position(self._segment, self.next_entry, slot), count))
                 self.last = DLSN(self._segment, self.next_entry, slot + count - 1)
@@ -221,10 +242,21 @@ class EntryPacker:
         return self._numbered(encode_entry(body, self._policy.compression), records)
 
     def _numbered(self, payload: bytes, records: int) -> Entry:
+        if self.label:
+            labelled = self._labelled(payload, records)
+            payload, self.label_bytes = labelled, len(labelled) - len(payload)
         entry = Entry(self.next_entry, payload, records)
         self.next_entry += 1
         self.sealed_records += records
         return entry
+
+    def _labelled(self, payload: bytes, records: int) -> bytes:
+        """Append the label to an entry. It repeats the last record's txid and position, from which recovery counts."""
+        assert self.next_entry == 0
+        body, label, self.label = open_entry(payload), self.label, b""
+        txid = decode_records(body).txids[-1] if body else self.last_txid
+        body += encode_record(label, txid, records, CONTROL)
+        return encode_entry(body, Compression(ENVELOPE.unpack_from(payload)[1] & CODEC_BITS), producer_codec(payload))
 
 
 def check_size(payloads: Sequence[bytes], most: int) -> None:

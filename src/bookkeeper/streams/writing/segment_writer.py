@@ -45,7 +45,8 @@ class SegmentWriter:
 
     @property
     def size(self) -> int:
-        return self._ledger.length
+        """The bytes that count towards the roll limit."""
+        return max(self._ledger.length - self.packer.label_bytes, 0)
 
     @property
     def idle(self) -> bool:

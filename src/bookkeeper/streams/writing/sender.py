@@ -253,6 +253,7 @@ class Sender:
         if self._segment is None:
             self._segment = await self._start(batch.txids[batch.stored])
             self._check_bookies()
+        self._label(self._segment)
         packer = self._segment.packer
         offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
         if not packer.has_buffered:
@@ -270,6 +271,11 @@ class Sender:
         if self._policy.roll_age is not None:
             self._roll_timer.start(self._policy.roll_age)
         await self._segment.send(entries)
+
+    def _label(self, segment: SegmentWriter) -> None:
+        """Label a segment just before its first record. Only then is the previous one sure to be completed."""
+        if segment.packer.last is None:
+            segment.packer.label = self._store.label(segment.metadata, segment.ledger)
 
     async def _send_remainder(self, segment: SegmentWriter) -> bool:
         """Flush the partly filled entry if a flush is due. If no records are buffered, the flush is a control record
@@ -321,6 +327,7 @@ class Sender:
     async def _execute(self, command: Command) -> None:
         if command.action is Action.SEAL and not self._sealed:
             self._segment = self._segment or await self._start(END_TXID)
+            self._label(self._segment)
             await self._segment.send(self._segment.packer.end())
         segment, refusal = self._segment, None
         if segment is not None:

@@ -14,6 +14,9 @@ The response is ordered so that a crash repeats it: suspend garbage collection f
 counter past every local ledger, and only then raise the sequence number. While suspended, the bookie fences its ledgers
 that have no metadata, so that neither their old writer nor a new ledger with the same id can add to them.
 
+If the restore rolls forward, the bookie lists all those ledgers before it reports, and afterwards drops the ones that
+were settled (`metadata.roll_forward`).
+
 The bookie keeps checking the ledgers that it has reported, and ends the hold once no bookie has any at risk. A bookie
 that joined after the backup may have newer entries of any open ledger, so those must have been closed too.
 """
@@ -34,6 +37,7 @@ from ....metadata import walking
 from ....metadata.api import MetadataDriver, SessionEvent
 from ....metadata.bookie_records import UNKNOWN, Witness
 from ....metadata.restores import Hold, RestoreRecords
+from ....metadata.roll_forward import FOUND, SETTLED
 from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ....runtime import Runtime
 from ....types import BookieId
@@ -145,7 +149,8 @@ class StoreGuard:
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(RETRY_SECONDS if failing else CHECK_SECONDS):
+                    soon = failing or self._report.awaits_roll_forward
+                    async with asyncio.timeout(RETRY_SECONDS if soon else CHECK_SECONDS):
                         await self._wake.wait()
                 self._wake.clear()
                 try:
@@ -208,6 +213,8 @@ class StoreGuard:
             elif hold.time_ms != self._report.hold_ms:
                 self._first_new_id, self._left_open = next_id, None
                 await self._survey(hold, local, stored.value if stored else Witness())
+            if self._report.awaits_roll_forward:
+                await self._drop_settled(records)
             state = (local.version, next_id, self._report)
             if sign or sequence == UNKNOWN or (advance and not _covers_all(hold)) or state != self._witnessed:
                 sequence = max(sequence + 1, self._mark.sequence + 1, self._runtime.wall_ms())
@@ -255,8 +262,20 @@ class StoreGuard:
             at_risk |= await self._protect(local[start : start + AT_ONCE], ledgers, suspects)
         if published.hold_ms == hold.time_ms:  # a client that ignores the hold may have closed them too early
             at_risk |= dict.fromkeys(published.diverged, _Status.UNLISTED_OPEN)
-        self._at_risk, self._report = at_risk, _report_of(at_risk, hold.time_ms)
+        assert self._records is not None
+        if (rolling := await self._records.roll_forward_state()) and not rolling.value.done:
+            await self._records.rolling.add_ids(FOUND, (each for each in at_risk if at_risk[each] is _Status.ORPHAN))
+        self._at_risk, self._report = at_risk, _report_of(at_risk, hold.time_ms, True if rolling else None)
         self._review_at = self._runtime.now() + REVIEW_SECONDS
+
+    async def _drop_settled(self, records: RestoreRecords) -> None:
+        """Once rolling forward has ended, drop the ledgers from the report that it has put back or found unneeded."""
+        if (rolling := await records.roll_forward_state()) and not rolling.value.done:
+            return
+        if rolling and self._bookie_id in rolling.value.bookies:
+            for ledger_id in await records.rolling.ids(SETTLED):
+                self._at_risk.pop(ledger_id, None)
+        self._report = _report_of(self._at_risk, self._report.hold_ms, None)
 
     async def _protect(self, ids: Sequence[int], ledgers: LedgerSet, suspects: set[int] | None) -> dict[int, _Status]:
         """Fence the ledgers without metadata, and mark those that may have moved to or from this bookie. Returns those
@@ -289,7 +308,7 @@ class StoreGuard:
                 status = self._at_risk.pop(ledger_id)
                 if still:
                     self._at_risk[ledger_id] = status
-            self._report = _report_of(self._at_risk, self._report.hold_ms)
+            self._report = _report_of(self._at_risk, self._report.hold_ms, self._report.awaits_roll_forward)
         settled = not self._at_risk and await self._open_ledgers_closed()
         hold = await self._check()  # publishes the report, or starts a new survey after another restore
         if hold and settled and self._left_open == [] and await self._records.end_if_safe(hold):
@@ -364,7 +383,7 @@ def _covers_all(hold: Hold | None) -> bool:
     return hold is not None and not hold.suspect_from
 
 
-def _report_of(at_risk: dict[int, _Status], hold_ms: int | None) -> Witness:
+def _report_of(at_risk: dict[int, _Status], hold_ms: int | None, awaits_roll_forward: bool | None) -> Witness:
     orphans = sorted(each for each, status in at_risk.items() if status is _Status.ORPHAN)
     unlisted = sorted(at_risk.keys() - orphans)
     return Witness(
@@ -374,6 +393,7 @@ def _report_of(at_risk: dict[int, _Status], hold_ms: int | None) -> Witness:
         unlisted_count=len(unlisted),
         unlisted=unlisted[-REPORTED_IDS:],
         diverged=[each for each in unlisted if at_risk[each] is _Status.UNLISTED_OPEN][-MAX_DIVERGED:],
+        awaits_roll_forward=awaits_roll_forward,
     )
 
 

@@ -1,0 +1,102 @@
+"""Writes *receipts*: small ledgers that label a publish or an offload, for restores (spec streams §5.7).
+
+    <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created
+
+The label is stored before the metadata transaction, and a second entry after it. So an acknowledged change has both,
+and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+
+from ...client.client import BookKeeper
+from ...client.writer import LedgerWriter
+from ...errors import BookKeeperError, LedgerExistError, NoSuchRecord, RecordExists, RecordRefused
+from ...metadata.tree import RecordTree
+from ...metadata.walking import gather_bounded
+from ..formats.label import COMMITTED, Label, LedgerLabel
+from .ledgers import StreamLedgers, marked_with
+
+log = logging.getLogger(__name__)
+
+RECEIPTS = ".receipts"
+RECEIPT_KEY = "bookkeeper.stream.receipt"
+"""The key in a ledger's custom metadata that tells a receipt from a segment."""
+
+PERIOD_MS = 600_000
+KEPT_PERIODS = 144
+DELETED_AT_ONCE = 32
+
+
+class Receipts:
+    """The receipts of one namespace."""
+
+    def __init__(self, client: BookKeeper, tree: RecordTree, namespace: str, ledgers: StreamLedgers) -> None:
+        self._client = client
+        self._tree = tree
+        self._directory = f"{namespace}/{RECEIPTS}"
+        self._ledgers = ledgers.tagged(RECEIPT_KEY).prioritised(True)  # an offload must be able to free full disks
+
+    @asynccontextmanager
+    async def around(self, label: Label) -> AsyncIterator[None]:
+        """Store a receipt for the transaction that the block commits. Raises `BKError`, `MetadataError`."""
+        ledger = await self._create()
+        try:
+            await ledger.append(replace(label, ledgers=[LedgerLabel.of(ledger.metadata), *label.ledgers]).as_entry())
+            yield
+            await ledger.append(COMMITTED)
+        finally:
+            await self._ledgers.close(ledger)
+
+    async def store(self, label: Label) -> None:
+        """Store a receipt for a transaction that has succeeded."""
+        async with self.around(label):
+            pass
+
+    async def _create(self) -> LedgerWriter:
+        now = await self._ledgers.clock.bounds()
+        period = f"{self._directory}/{min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS}"
+        while True:  # ends at the first id that no client has chosen for itself
+            ledger_id = await self._ledgers.reserve_id()
+            with suppress(RecordExists, LedgerExistError):
+                await self._register(period, ledger_id)
+                return await self._ledgers.create_marked(ledger_id)
+
+    async def _register(self, period: str, ledger_id: int) -> None:
+        create = partial(self._tree.create, f"{period}/{ledger_id}", self._ledgers.mark.encode())
+        try:
+            await create()
+        except NoSuchRecord:
+            await self.expire(2)  # so that they do not accumulate where no maintenance runs
+            await self._tree.make(period)
+            await create()
+
+    async def expire(self, max_periods: int | None = None) -> None:
+        """Delete the receipts that are older than a day. Only logs a failure."""
+        try:
+            if not (periods := await self._numbers(self._directory)):
+                return
+            oldest = (await self._ledgers.clock.bounds()).earliest // PERIOD_MS - KEPT_PERIODS
+            if periods[0] >= oldest or await self._client.context.driver.gc_suspended():
+                return
+            for path in [f"{self._directory}/{each}" for each in periods if each < oldest][:max_periods]:
+                await gather_bounded(partial(self._delete, path), await self._numbers(path), DELETED_AT_ONCE)
+                with suppress(RecordRefused):
+                    await self._tree.delete(path)
+        except BookKeeperError as error:
+            log.warning("could not delete the expired receipts in %s, will retry: %s", self._directory, error)
+
+    async def _numbers(self, path: str) -> list[int]:
+        listing = await self._tree.children(path)
+        return sorted(int(name) for name in (listing.names if listing else ()) if name.isdecimal())
+
+    async def _delete(self, period: str, ledger_id: int) -> None:
+        if (node := await self._tree.get(path := f"{period}/{ledger_id}")) is not None:
+            await self._ledgers.delete(ledger_id, marked_with(node.data))
+            with suppress(NoSuchRecord):
+                await self._tree.delete(path)
