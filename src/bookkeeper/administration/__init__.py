@@ -6,6 +6,7 @@ from ..autorecovery.renames import Renamed
 from ..autorecovery.unrecoverable import Loss
 from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
+from ..streams.restoring.report import RestoredStream, RollForwardReport
 from .admin import Admin, connect_admin
 from .backup.files import BackupInfo, verify_backup
 from .backup.operations import RestorePlan, RestoreResult, ResumeGcPlan
@@ -47,7 +48,9 @@ __all__ = [
     "RepairStatus",
     "RestorePlan",
     "RestoreResult",
+    "RestoredStream",
     "ResumeGcPlan",
+    "RollForwardReport",
     "SettingsResult",
     "Severity",
     "Verdict",

@@ -10,7 +10,7 @@ import typer
 
 from ..administration.admin import Admin
 from ..administration.backup.directory import choose_backup
-from ..administration.backup.files import BackupInfo, exclusive_directory, verify_backup
+from ..administration.backup.files import BackupInfo, exclusive_directory, newest_backup, verify_backup
 from ..administration.backup.keeper import BackupKeeper
 from ..administration.backup.operations import RestoreResult
 from ..runtime import Runtime
@@ -36,6 +36,10 @@ from .shell.cluster import initnewcluster
 app = Commands("Create, upgrade, back up and restore a cluster's metadata.")
 
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file, or a directory of backups.")]
+OthersOption = Annotated[
+    list[Path] | None,
+    typer.Option("--or", metavar="FILE", help="Another backup or directory; the newest contents win. Repeatable."),
+]
 EveryOption = Annotated[
     float | None,
     duration_option(
@@ -128,24 +132,43 @@ def _verified(file: Path) -> tuple[Path, BackupInfo]:
     return choice.path, choice.info
 
 
+def _newest(file: Path, others: list[Path] | None) -> tuple[Path, BackupInfo]:
+    if not others:
+        return _verified(file)
+    found = dict(map(_verified, [file, *others]))
+    with cli_errors():
+        newest = newest_backup([*found])
+    print_line(f"{newest} has the newest contents")
+    return newest, found[newest]
+
+
 @app.command("verify")
-def verify_command(file: FileArgument) -> None:
+def verify_command(file: FileArgument, others: OthersOption = None) -> None:
     """Check a backup's checksum and show what it holds. In a directory, check the one that `restore` would load."""
-    print_line(f"intact: {_describe(_verified(file)[1])}")
+    print_line(f"intact: {_describe(_newest(file, others)[1])}")
 
 
 @app.command("restore")
-def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
+def restore_command(
+    file: FileArgument,
+    cluster: ClusterOptions,
+    others: OthersOption = None,
+    no_roll_forward: Annotated[
+        bool, typer.Option("--no-roll-forward", help="Give up the segments that are newer than the backup.")
+    ] = False,
+) -> None:
     """Load FILE into an empty metadata store of any kind. Run it again to complete an interrupted restore.
 
     From a directory of rotating backups, it loads the newest intact one.
     """
     uri = cluster.target()
-    file, backup = _verified(file)  # before connecting, which creates a missing SQLite store
+    file, backup = _newest(file, others)  # before connecting, which creates a missing SQLite store
 
     async def work(admin: Admin) -> RestoreResult:
         with showing_progress() as progress:
-            return await admin.restore(await admin.plan_restore(file), progress=progress)
+            return await admin.restore(
+                await admin.plan_restore(file), roll_forward=not no_roll_forward, progress=progress
+            )
 
     result = administer(cluster, work, Access.NEW_STORE)
     if result.warning:
@@ -161,8 +184,22 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
     print_line(f"restored to {uri}: {_describe(backup)}")
     print_line(
         "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients. "
-        "It resumes by itself if no ledger is at risk."
+        "Then run `bookkeeper metadata resume-gc`."
     )
+    if not no_roll_forward:
+        print_line("Streams get their newer records back once all bookies have reported.")
+
+
+@app.command("roll-forward")
+def roll_forward_command(
+    cluster: ClusterOptions,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on without absent bookies, and give up what only they hold.")
+    ] = False,
+) -> None:
+    """Put newer segments back into their streams after a restore, unless a client already has, and print the report."""
+    report = administer(cluster, lambda admin: admin.roll_forward(force=force), Access.STORE)
+    print_line(f"no restore is rolling forward at {cluster.target()}" if report is None else str(report))
 
 
 @app.command("resume-gc")
@@ -172,13 +209,15 @@ def resume_gc_command(
         bool, typer.Option("--force", help="Resume even if bookies will delete data or have not reported.")
     ] = False,
 ) -> None:
-    """Let bookies delete ledgers again after a restore."""
+    """Let bookies delete ledgers again after a restore, resume retention and compaction, and open new topics."""
     uri = cluster.target()
 
     async def work(admin: Admin) -> None:
         if (plan := await admin.plan_resume_gc()) is None:
             print_line(f"garbage collection is not suspended at {uri}")
             return
+        if plan.report:
+            print_line(str(plan.report))
         if plan.warning:
             print_notice(f"warning: {plan.warning}")
         for risk in plan.risks:

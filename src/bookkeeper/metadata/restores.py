@@ -25,7 +25,8 @@ SURVEYING = -1
 
 UNREPORTED_REMEDY = (
     "start those bookies, or run `bookkeeper shell cookie_delete BOOKIE` for one that is gone for good. Java's never "
-    "report: save what `bookkeeper doctor` lists, then run `bookkeeper metadata resume-gc --force`, which deletes it"
+    "report: run `bookkeeper metadata roll-forward --force`, save what `bookkeeper doctor` lists, then run "
+    "`bookkeeper metadata resume-gc --force`, which deletes it"
 )
 
 

@@ -12,7 +12,7 @@ import os
 import stat
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +21,7 @@ from typing import BinaryIO
 
 from ...client.arguments import wrong_type
 from ...errors import StreamMetadataError
-from ...metadata.formats.backup import BackupError, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
+from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
 from ...runtime import Runtime
 from ...streams.names.paths import IDENTIFIER
 from ...streams.topics.topic import OFFSETS_TOPIC
@@ -60,6 +60,25 @@ def verify_backup(path: FilePath) -> BackupInfo:
     """
     with naming(path), as_path(path).open("rb") as file:
         return verify(file)
+
+
+def newest_backup(paths: Sequence[Path]) -> Path:
+    """Return the backup of one store that has the latest contents. Its time cannot tell, because the member that it
+    was taken from may have lagged. Raises `BackupError`."""
+    progress, clusters = {}, set()
+    for path in paths:
+        with naming(path), path.open("rb") as file:
+            header, next_id, stamp = read_header(file), 0, 0
+            for line in read_lines(file):
+                if isinstance(line, Cluster):
+                    next_id = line.next_id
+                elif isinstance(line, TreeNode):
+                    stamp = max(stamp, line.stamp)
+        progress[path] = next_id, stamp, header.time_ms
+        clusters.add(header.instance_id)
+    if len(clusters) > 1:
+        raise BackupError(f"these backups are of different clusters ({', '.join(sorted(clusters))}); pass those of one")
+    return max(paths, key=progress.__getitem__)
 
 
 @asynccontextmanager

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from ...client.arguments import wrong_type
-from ...errors import NotInitialized, StalePlanError, UnsafeOperationError
+from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
 from ...metadata.formats.backup import Header
 from ...metadata.identity import RESTORING
 from ...metadata.restores import RestoreRecords
 from ...metadata.uri import parse_service_uri
+from ...streams.restoring.report import RollForwardReport
+from ...streams.restoring.roll_forward import absent_bookies, read_report, roll_forward
 from ..context import Operations, operation
 from ..progress import ProgressCallback, ignore
 from .export import write_backup
 from .files import BackupInfo, FilePath, as_path, check_destination, open_verified, replace_backup
 from .namespaces import select_namespaces
 from .restore import check_target, restore
+
+REPORT_POLLS, REPORT_POLL_SECONDS = 100, 0.2
+"""Bound the wait for bookies to update their reports after rolling forward."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +62,12 @@ class ResumeGcPlan:
     """Descriptions of the ledgers that bookies would delete, and of the bookies that have not reported."""
     warning: str | None
     """A risk that ledger ids are issued twice, if the store has one."""
+    report: RollForwardReport | None = field(default=None, compare=False)
+    """The result of rolling forward, if that has finished."""
 
 
 class Backups(Operations):
-    """Backup and restore. These operations contact no bookie, so they work with `metadata_only`."""
+    """Backup and restore. These operations also work with `metadata_only`."""
 
     @operation
     async def backup(
@@ -94,8 +103,12 @@ class Backups(Operations):
             return RestorePlan(as_path(path).absolute(), backup, uri, *await check_target(self._driver, uri, backup))
 
     @operation
-    async def restore(self, plan: RestorePlan, *, progress: ProgressCallback = ignore) -> RestoreResult:
+    async def restore(
+        self, plan: RestorePlan, *, roll_forward: bool = True, progress: ProgressCallback = ignore
+    ) -> RestoreResult:
         """Load the backup of a plan from `plan_restore`, and suspend garbage collection.
+
+        With `roll_forward`, streams get their newer segments back before their next writer starts.
 
         After a failure or cancellation, clients and bookies refuse the store until this is run again. Raises
         `StalePlanError` if the file or the store has changed, and `BackupError` as `plan_restore` does.
@@ -112,12 +125,42 @@ class Backups(Operations):
                 plan.kept_namespaces,
             ):
                 raise StalePlanError(f"{uri} has changed since the restore was planned; plan again")
-            kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress))
+            kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward))
         return RestoreResult(kept, self._driver.restores.id_warning)
 
     @operation
+    async def roll_forward(self, *, force: bool = False) -> RollForwardReport | None:
+        """Put the segments that are newer than a restored backup back into their streams, unless a client already has.
+
+        Returns the report, or None if no restore rolls forward or garbage collection has resumed. Raises
+        `MetadataError` while a bookie has not reported or does not respond. `force` goes on without the bookies that
+        are down or have not reported, and gives up the records that only they hold.
+        """
+        context, records = self._context, RestoreRecords(self._driver, await self._instance_id())
+        if (state := await records.roll_forward_state()) and not state.value.done:
+            async with AsyncExitStack() as opened:
+                client = context.connected_client or await opened.enter_async_context(
+                    connect(context.uri, config=context.settings.system_client_settings(), runtime=context.runtime)
+                )
+                await roll_forward(client, without=await absent_bookies(self._driver, records) if force else None)
+        return await read_report(records)
+
+    @operation
     async def plan_resume_gc(self) -> ResumeGcPlan | None:
-        """Report what bookies would delete if garbage collection resumed. Return None if it is not suspended."""
+        """Report what bookies would delete if garbage collection resumed. Return None if it is not suspended.
+
+        If all bookies have reported, a restore that has yet to roll forward does so first.
+        """
+        records = RestoreRecords(self._driver, await self._instance_id())
+        if (status := await records.status()) and status.rolling and not status.unreported:
+            with suppress(MetadataError, StreamError):  # the plan then lists the ledgers as at risk
+                await self.roll_forward()
+        for _ in range(REPORT_POLLS):
+            if not (status := await records.status()) or not (status.rolling and status.rolling.done):
+                break
+            if not any(each.awaits_roll_forward for each in status.reports.values()):
+                break
+            await asyncio.sleep(REPORT_POLL_SECONDS)
         return (found := await self._suspension()) and found[0]
 
     @operation
@@ -143,7 +186,16 @@ class Backups(Operations):
         instance_id = await self._instance_id()
         if (status := await RestoreRecords(self._driver, instance_id).status()) is None:
             return None
-        plan = ResumeGcPlan(instance_id, status.hold.value.time_ms, tuple(status.risks()), status.id_warning)
+        risks = status.risks()
+        if status.rolling and status.rolling.needs_review and not status.rolling.done:
+            risks.append("streams lack their newest segments until `bookkeeper metadata roll-forward` has succeeded")
+        plan = ResumeGcPlan(
+            instance_id,
+            status.hold.value.time_ms,
+            tuple(risks),
+            status.id_warning,
+            await read_report(RestoreRecords(self._driver, instance_id)),
+        )
         return plan, status.hold.version
 
     async def _instance_id(self) -> str:

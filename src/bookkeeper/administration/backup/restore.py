@@ -18,9 +18,11 @@ from ...metadata.api import MetadataDriver
 from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
 from ...metadata.identity import RESTORING
 from ...metadata.restores import Hold, RestoreRecords
+from ...metadata.roll_forward import BASELINE, FOUND, RollForwardState
 from ...metadata.walking import AT_ONCE, concurrently
 from ...runtime import Runtime
 from ...streams.names.discovery import is_bound
+from ...streams.restoring.baseline import BASELINE_FORMAT, summarise
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines
@@ -67,6 +69,8 @@ async def restore(
     file: BinaryIO,
     backup: BackupInfo,
     progress: ProgressCallback = ignore,
+    *,
+    roll_forward: bool = True,
 ) -> list[str]:
     """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
     header, placeholder = read_header(file), RESTORING + backup.sha256
@@ -87,9 +91,29 @@ async def restore(
             progress(Progress(f"restoring namespace {path}"))
             await write_namespace(driver.tree, [line for line in lines if isinstance(line, TreeNode)], uri)
     hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
-    await RestoreRecords(driver, header.instance_id).suspend_gc(hold)
+    records = RestoreRecords(driver, header.instance_id)
+    if earlier := await records.hold_or_suspicion():  # bookies must report again
+        hold = Hold(hold.reason, max(hold.time_ms, earlier.value.time_ms + 1))
+        await records.resume_gc(earlier.version)
+    await records.rolling.clear()
+    await records.suspend_gc(hold)
+    if roll_forward:
+        await _prepare_roll_forward(runtime, records, uri, file)
     await driver.restores.set_instance_id(placeholder, header.instance_id)
     return kept
+
+
+async def _prepare_roll_forward(runtime: Runtime, records: RestoreRecords, uri: str, file: BinaryIO) -> None:
+    worker = runtime.workers("backup")
+    try:
+        baseline, ledger_ids = await worker.submit(summarise, read_lines(file), uri)
+    finally:
+        await worker.close()
+    await records.rolling.put(BASELINE, BASELINE_FORMAT.encode(baseline))
+    await records.rolling.add_ids(FOUND, ledger_ids)
+    hold = await records.hold()
+    assert hold is not None
+    await records.rolling.begin(RollForwardState(hold.value.time_ms, needs_review=bool(ledger_ids)))
 
 
 async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None:

@@ -21,6 +21,11 @@ def metadata_restored(snapshot: Snapshot) -> Finding | None:
     at_risk = any(report.orphan_count or report.unlisted_count for report in status.reports.values())
     if status.unreported:
         advice = UNREPORTED_REMEDY
+    elif status.rolling and not status.rolling.done and (at_risk or status.rolling.needs_review):
+        advice = (
+            "run `bookkeeper metadata roll-forward`, which puts newer segments back into their streams. Save what it "
+            "leaves over (see docs/backup.md), then run `bookkeeper metadata resume-gc --force`"
+        )
     elif any(report.orphan_count or report.diverged for report in status.reports.values()):
         advice = (
             "restore a newer backup if there is one. Otherwise save what you need (see docs/backup.md), then run "
@@ -30,6 +35,11 @@ def metadata_restored(snapshot: Snapshot) -> Finding | None:
         advice = (
             "let autorecovery verify these ledgers. One that stays may have entries past its end: save them (see "
             "docs/backup.md), then run `bookkeeper metadata resume-gc --force`"
+        )
+    elif status.rolling and status.rolling.needs_review:
+        advice = (
+            "review `bookkeeper metadata roll-forward`, repeat the changes of settings and ACLs since the backup, then "
+            "run `bookkeeper metadata resume-gc`. Until then nothing expires or is compacted"
         )
     else:
         advice = (

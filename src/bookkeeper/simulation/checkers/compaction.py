@@ -110,9 +110,17 @@ class CompactionChecker:
                 raise Violation(f"a reader of {name} skipped {row}")
 
     def restored(self, is_deleted: Callable[[int], bool]) -> None:
-        """Follow a restore of the metadata. A stream is given up if one of its ledgers was deleted since the backup."""
+        """Follow a restore of the metadata. A stream is not followed further if it has truncated segments back."""
+        for stream, before in self._logs.items():
+            if not stream.doomed:
+                self._check_restored(before)
         for stream in self._records.streams.values():
             if (old := self._logs.get(stream)) is None or stream.doomed:
+                continue
+            ledgers = [each.stored_ledger_id for each in stream.segments if each.stored_ledger_id is not None]
+            unknown = {ledger_id for _, ledger_id in ledger_ids(stream.segments)} - old.ledger_ids
+            if unknown or (old.may_be_truncated and any(map(is_deleted, ledgers))):
+                stream.doomed = True
                 continue
             first = next(iter(stream.segments), None)
             log = self._logs[stream] = KeyedLog(stream, self.contents, old.compacts, truncated_to=old.truncated_to)
@@ -123,9 +131,7 @@ class CompactionChecker:
                 if segment.completed:
                     self._complete(log, segment)
                     self._remove(log, segment)
-                if segment.truncation is not Truncation.TRUNCATED and segment.stored_ledger_id is not None:
-                    stream.doomed |= is_deleted(segment.stored_ledger_id)
-            log.completed_at, log.ledger_ids = old.completed_at, old.ledger_ids
+            log.completed_at, log.ledger_ids = log.completed_at | old.completed_at, old.ledger_ids
             same = dict(log.rows().items() & old.rows().items())  # a later segment may have reused an open one's offset
             log.acknowledged = {at: record for at, record in old.acknowledged.items() if at in same}
             if not stream.doomed and len(log.removed_at) < len(old.removed_at):
@@ -133,6 +139,18 @@ class CompactionChecker:
         found = filter(None, map(LEDGER_RECORD.search, self._cluster.store.records(Table.TREE)))
         self._created &= self._in_use() | {int(match[1]) for match in found}  # a backup omits intents
         self.in_grace.clear()
+        self._changed()
+
+    def _check_restored(self, log: KeyedLog) -> None:
+        """Check that every acknowledged record that was neither compacted nor truncated is back at its offset."""
+        rows, back = log.rows(), {}
+        for each in log.stream.segments if log.stream in self._records.streams.values() else ():
+            if each.truncation is not Truncation.TRUNCATED and self._metadata.current(each.stored_ledger_id or 0):
+                stored = self.contents.rows(each.stored_ledger_id, each.number, each.sequence_id)
+                back |= {row.offset: row.record for row in stored if row.offset < each.sequence_id + each.records}
+        for at, record in log.acknowledged.items():
+            if back.get(at) != record and at not in log.removed_at and not self._may_truncate(log, rows[at]):
+                raise Violation(f"the restore has lost {rows[at]} of {log.stream.name}")
 
     def leaked(self) -> list[int]:
         """Return the existing ledgers that were created for these streams, and that no segment uses."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.store import Record, Table
 from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
+from ...streams.names.namespaces import settings_path
 from ...streams.names.pages import segment_records
 from ...streams.segments.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
@@ -25,6 +26,7 @@ from .wire import WireTap
 MERGED = "merged segments"
 
 PAYLOAD = re.compile(rb"<record \d+>")
+MAX_AGE = re.compile(rb'"max_age":([\d.]+)')
 KEY = re.compile(r"\d\d/namespace/(?P<stream>.+)/<default>(?P<segment>/ledgers/(?:logrecs|inprogress)_[^/]+)?")
 
 
@@ -82,7 +84,7 @@ class RecordChecker:
         self.listeners: list[Callable[[], None]] = []
         """Called after streams or segments have changed, or a ledger was deleted. They may raise `Violation`."""
         self.on_restore: Callable[[], None] = lambda: None
-        self.restores = 0
+        self.suspended = False
         self._by_id: dict[int, Stream] = {}
         self._records: dict[bytes, StreamRecord] = {}
         self._segments: dict[int, Segment] = {}
@@ -145,33 +147,59 @@ class RecordChecker:
             and record.segment.number >= stream.truncated_before
         ]
 
-    def restored(self, ids: Mapping[str, int]) -> None:
-        """Follow a restore of the metadata. `ids` has the id that each stream had in the backup, by name.
+    def store_lost(self) -> None:
+        """Stop following the store until it was restored and rolled forward."""
+        self.suspended = True
 
-        Records are given up if their segment is newer than the backup, or was truncated or deleted since.
-        """
-        self.restores += 1
-        kept = {record for stream in self.streams.values() for record in self.live(stream)}
-        self.streams = {name: self._by_id[stream_id] for name, stream_id in ids.items()}
-        self._segments, self._visible = {}, set()
-        self._ends = {
-            ledger_id: end
-            for ledger_id, end in self._ends.items()
-            if (metadata := self._metadata.current(ledger_id)) and metadata.closed
-        }
-        self._read_store()
-        for record in kept:  # a ledger that merging has replaced since the backup is needed again
-            record.segment = record.segment and self._segments.get(record.segment.ledger_id, record.segment)
-        for stream in self._by_id.values():
-            stream.records, stream.committed = [record for record in self.live(stream) if record in kept], 0
-        kept = {record for stream in self.streams.values() for record in stream.records}
-        for record in self._records.values():
-            if record not in kept:
-                record.segment = None
+    def rolled_forward(self, ids: Mapping[str, int]) -> None:
+        """Check that every live record is back. `ids` has the id that each stream had in the backup, by name."""
+        self.suspended = False
+        kept = {record: None for stream in self.streams.values() for record in self.live(stream)}
         try:
+            self.streams = self._identify(ids)
+            self._read_store()
+            for record in self._records.values():
+                if record not in kept:
+                    record.segment = None
+            for stream in self._by_id.values():
+                stream.records = [record for record in stream.records if record in kept]
+            for record in kept:
+                assert record.segment is not None
+                if record.segment.ledger_id not in self._visible or not self._metadata.current(
+                    record.segment.stored_in or 0
+                ):
+                    raise Violation(f"the restore has lost {self._describe(record)}")
+                self._check_kept(record)
             self.on_restore()
         except Violation as violation:
             self._fail(violation)
+
+    def _identify(self, ids: Mapping[str, int]) -> dict[str, Stream]:
+        """Recognise the restored streams by their segments, which must be committed ones of a single stream."""
+        tree = self._cluster.store.records(Table.TREE)
+        listed: dict[str, list[Segment]] = {}
+        for match, record in ((match, record) for key, record in tree.items() if (match := KEY.fullmatch(key))):
+            segments = listed.setdefault(match["stream"], [])
+            stored = segment_records(match["segment"], record.data) if match["segment"] else ()
+            for number, ledger_id in ledger_ids([*map(decode_segment, stored)]):
+                if (known := self._segments.get(ledger_id)) and known.number == number:
+                    segments.append(known)
+                elif self._metadata.current(ledger_id):
+                    raise Violation(f"ledger {ledger_id} was never committed as segment {number} of {match['stream']}")
+        found: dict[str, Stream] = {}
+        for name in sorted(listed, key=lambda name: -max((each.number for each in listed[name]), default=0)):
+            if len({each.stream for each in listed[name]}) > 1:
+                raise Violation(f"the restore has mixed several streams in {name}")
+            stream = listed[name][0].stream if listed[name] else self._by_id.get(ids.get(name, -1))
+            if stream is None or stream in found.values():  # empty, or the deleted start of a renamed stream
+                stream = Stream(name, doomed=bool(listed[name]))
+            settings = next(
+                (each.data for key, each in tree.items() if key[2:] == settings_path("/namespace", name)), b""
+            )
+            if match := MAX_AGE.search(settings):  # of an empty stream, whose identity is unknown
+                stream.max_age = stream.max_age if listed[name] else float(match[1])
+            found[name] = stream
+        return found
 
     # --- what the cluster does ---
 
@@ -187,6 +215,8 @@ class RecordChecker:
     def _changed(self, table: Table, key: str, record: Record | None) -> None:
         if self._next_listener is not None:
             self._next_listener(table, key, record)
+        if self.suspended:
+            return
         try:
             if table is Table.LEDGERS:
                 for segment in self._segments.values():

@@ -27,6 +27,7 @@ from pyspark.sql.types import StructType
 from ... import EpochConflictError, Namespace, PublishKey, StreamSchema
 from ...streams.publishing.marker import Marker
 from ...streams.publishing.marker import State as PublishState
+from ...streams.publishing.publisher import Publisher
 from ...streams.rows.arrow import arrow_schema
 from ...streams.rows.types import DataType
 from ...streams.rows.vectors import arrow_type
@@ -598,6 +599,8 @@ class Run:
                 self._call(
                     lambda namespace: namespace.publish_segments({}, key, lock_timeout=self._sink.commit_timeout)
                 )
+        elif marker is not None:
+            self._call(lambda namespace: Publisher(namespace.context).confirm(sink, marker))
 
     def _marker(self, sink: str) -> Marker | None:
         return self._call(lambda namespace: namespace.last_published(sink))

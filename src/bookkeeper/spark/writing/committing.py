@@ -204,11 +204,12 @@ async def _publish(
     attempt: _Attempt,
 ) -> None:
     if key is not None and any(message is not None and message.skipped for message in messages):
-        decision = decide(await namespace.last_published(key.sink), key, reset=attempt.reset)
-        if decision is not Decision.DONE:
+        marker = await namespace.last_published(key.sink)
+        if marker is None or decide(marker, key, reset=attempt.reset) is not Decision.DONE:
             raise EpochConflictError(
                 f"sink {key.sink}: the marker of published epoch {key.epoch} changed during the write"
             )
+        await Publisher(namespace.context).confirm(key.sink, marker)
         return
     await _prepare_streams(namespace, drafts, messages, attempt)
     if attempt.overwrite and key is not None and key.query is not None:

@@ -10,6 +10,7 @@ from ...runtime import Runtime
 from ..formats.blocks import RECORD_OVERHEAD, Block, encode_block
 from ..formats.entry import encode_entry
 from ..formats.keyed import is_tombstone
+from ..formats.label import flag_as_draft
 from ..formats.stored import StoredRecords
 
 BLOCK_BYTES = 64 << 10
@@ -61,5 +62,6 @@ class SurvivorWriter:
     async def _append(self, entries: Sequence[bytes]) -> None:
         if self.ledger is None:
             self.ledger = await self._create()
+            entries = [flag_as_draft(entries[0]), *entries[1:]]
         await self.ledger.append_many(entries)
         self.bytes += sum(map(len, entries))

@@ -18,7 +18,7 @@ from ...types import BookieId, DigestType
 from .entry import encode_entry
 from .records import CONTROL, encode_record
 from .segment import SegmentMetadata, encode_segment
-from .stored import StoredRecord
+from .stored import StoredRecord, StoredRecords
 
 MAGIC = b"BL\x01"
 MAX_BYTES = 64 << 20
@@ -105,6 +105,8 @@ class Label:
     sink: str | None = None
     marker: str | None = None
     """The sink's marker after the transaction."""
+    follows: str | None = None
+    """The marker that the publisher found, which proves that its publish was committed."""
     parts: list[str] | None = None
     """The plan of a publish that takes several transactions."""
     overwrites: bool | None = None
@@ -122,7 +124,7 @@ class Label:
 
 
 _FORMAT = RecordFormat(
-    Label, "label", Style.SORTED, StreamMetadataError, optional=["sink", "marker", "parts", "overwrites"]
+    Label, "label", Style.SORTED, StreamMetadataError, optional=["sink", "marker", "follows", "parts", "overwrites"]
 )
 
 
@@ -136,6 +138,12 @@ def decode_label(record: StoredRecord, ledger_id: int) -> Label | None:
         raise StreamMetadataError(f"the label of ledger {ledger_id} is damaged: {error}") from None
     label = _FORMAT.decode(data, f"ledger {ledger_id}")
     return label if label.ledgers and label.ledger_id == ledger_id else None
+
+
+def last_record(records: StoredRecords) -> StoredRecord:
+    """Return an entry's last record, apart from a label that follows others."""
+    last = records[-1]
+    return records[-2] if len(records) > 1 and last.flags == CONTROL and last.payload.startswith(MAGIC) else last
 
 
 def as_written(segment: SegmentMetadata, number: int) -> SegmentMetadata:
@@ -153,7 +161,7 @@ def with_size(copy: SegmentMetadata, size: int) -> SegmentMetadata:
 
 
 def flag_as_draft(entry: bytes) -> bytes:
-    """Flag the first entry of a staged ledger, so that a restore can discard the ledger unless it was published."""
+    """Flag the first entry of a staged ledger or a copy, so that a restore can discard it if no label names it."""
     return b"%b%c%b" % (entry[:_DRAFT_BYTE], entry[_DRAFT_BYTE] | _DRAFT_BIT, entry[_DRAFT_BYTE + 1 :])
 
 

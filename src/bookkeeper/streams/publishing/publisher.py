@@ -21,10 +21,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 from ...errors import (
+    BKError,
     BookKeeperError,
     IncorrectParameterError,
     LockError,
@@ -117,6 +118,8 @@ class Publisher:
         self._context = context
         self._ledgers = context.ledgers
         self._runtime = context.runtime
+        self._found: dict[str | None, str | None] = {}
+        """The marker that was read last, by sink."""
         self._checked: dict[int, LedgerLabel] = {}
 
     async def publish(
@@ -179,7 +182,9 @@ class Publisher:
         node = await self._tree.get(path, fresh=True)
         if node is None:
             return None, None
-        return (decode_marker(node.data, path) if node.data else None), node.version
+        marker = decode_marker(node.data, path) if node.data else None
+        self._found[sink] = node.data.decode() or None
+        return marker, node.version
 
     @asynccontextmanager
     async def _locked(self, names: Iterable[str], timeout: float | None) -> AsyncIterator[Locks]:
@@ -216,11 +221,15 @@ class Publisher:
 
     async def confirm(self, sink: str, marker: Marker) -> None:
         """Store a receipt for a publish that another attempt has committed. Call this before acknowledging it."""
-        await self._commit([], self._label([], sink, marker), dict.fromkeys(marker.streams, ()))
+        await self._commit(
+            [],
+            replace(self._label([], sink), follows=encode_marker(marker).decode()),
+            dict.fromkeys(marker.streams, ()),
+        )
 
     def _label(self, streams: list[StreamLabel], sink: str | None = None, marker: Marker | None = None) -> Label:
         text = None if marker is None else encode_marker(marker).decode()
-        return Label(Kind.RECEIPT, self._namespace, streams, [], sink, text)
+        return Label(Kind.RECEIPT, self._namespace, streams, [], sink, text, self._found.get(sink))
 
     async def _commit(self, operations: Sequence[Operation], label: Label, drafts: Drafts) -> None:
         """Commit a transaction with a receipt, which gets as many replicas as the safest of the streams."""
@@ -230,13 +239,16 @@ class Publisher:
 
         context, every = self._context, [draft for some in drafts.values() for draft in some]
         policies = [*map(policy_of, label.streams)] or [await context.settings(name).policy() for name in drafts]
-        async with AsyncExitStack() as receipt:
-            if policies:  # an empty epoch can be published again without harm
-                policy = max(policies, key=lambda each: context.ledgers_for(each).replication.ack_quorum)
-                label = replace(label, ledgers=await gather_bounded(describe, every, CHECKED_AT_ONCE))
-                await receipt.enter_async_context(context.receipts(policy).around(label))
-            if operations:
-                await self._tree.commit(operations)
+        label = replace(label, ledgers=await gather_bounded(describe, every, CHECKED_AT_ONCE))
+        if policies:
+            policy = max(policies, key=lambda each: context.ledgers_for(each).replication.ack_quorum)
+            async with context.receipts(policy).around(label):
+                if operations:
+                    await self._tree.commit(operations)
+        elif operations:
+            await self._tree.commit(operations)
+            with suppress(BKError):  # an empty epoch needs no bookies, and can be published again without harm
+                await context.receipts(await context.defaults.own_policy()).store(label)
 
     # --- one publish, by the owner of its streams ---
 

@@ -15,7 +15,7 @@ from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
 from ..broker.brokers import PORT, SETTINGS
 from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord
-from ..broker.producer import SequenceGap, SimulatedProducer
+from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, REJOIN, RequestFailed, checked, join_group
 from ..ledgers.clients import Program
 from ..ledgers.programs import Programs
@@ -87,16 +87,10 @@ class KafkaPrograms:
         with self.client(bk) as client:
             producer_id = checked(await client.call(None, "InitProducerId", transactional_id=None))["producer_id"]
             producer, failures = SimulatedProducer(client, rng, producer_id, (TOPIC, 0), delivered), 0
-            restores = self._checker.restores
             while not self._programs.stopped and failures < ATTEMPTS:
                 for _ in range(min(rng.randint(1, 2), producer.room)):
                     producer.add([*map(KafkaRecord, self._checker.offer(rng.randint(1, 3)))])
-                try:
-                    failures = 0 if await producer.send() else failures + 1
-                except SequenceGap:
-                    if restores == self._checker.restores:
-                        raise
-                    return  # the restore has lost records, and the producer is told so
+                failures = 0 if await producer.send() else failures + 1
                 await asyncio.sleep(0.5 if failures else rng.random() * 1.5)
 
     async def send(self, client: KafkaClient, topic: str, batch: bytes) -> Message:

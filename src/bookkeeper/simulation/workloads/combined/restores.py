@@ -1,6 +1,6 @@
 """A simulated operator who backs up the metadata of a running cluster, loses the store, and restores the backup.
 
-The operator follows `docs/backup.md`, and the checkers give up only what that page says is lost.
+The operator follows `docs/backup.md`, and the checkers give up no acknowledged record of a stream.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
-from ....streams.segments.store import start_sequence_id
+from ....streams.restoring.baseline import summarise
+from ....streams.restoring.roll_forward import absent_bookies, roll_forward
 from ....types import BookieId
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
 from ..simulation import Simulation
-from ..streams.base import PATH, namespace_of
+from ..streams.base import PATH
 from .rotating_backups import RotatingBackups
 from .streams import URI, StreamPrograms
 
@@ -88,12 +89,10 @@ class Restorer:
         backup = await sim.on(OPERATOR, self._back_up())
         if rng.random() < 0.7:
             await self._await_change([line.id for line in read_lines(backup) if isinstance(line, Ledger) and line.open])
-        await asyncio.sleep(rng.uniform(0.1, 0.3) * seconds)
+        await asyncio.sleep(rng.uniform(0.02, 0.6) * seconds)
         if self._nemesis.refilling():  # that would be a second loss of the same replicas
             return
         if rolled is not None:
-            if sim.metadata.current(rolled) is None:  # the manual asks for a newer backup
-                return
             sim.world.sometimes("restore: the backup began during a roll")
         sim.world.note(OPERATOR, "restores the metadata")
         self._clients.suspend()
@@ -107,10 +106,9 @@ class Restorer:
                 self._nemesis.spawn(self._cluster.stop_bookie(name), f"stop {name}")
         if rng.random() < 0.3:  # an impatient operator
             self._clients.resume()
+        await sim.on(OPERATOR, self._roll_forward())
         await sim.on(OPERATOR, self._resume_gc())
         sim.world.note(OPERATOR, "has resumed garbage collection")
-        if rolled is not None:
-            await sim.on(OPERATOR, self._check_numbering())
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
         await asyncio.sleep(3)
@@ -188,7 +186,14 @@ class Restorer:
             if key == INSTANCE_ID and record is not None and record.data.decode() == contents.instance_id:
                 store.transact(partial(self._correct, lines, cookies, ledgers))
                 self._update_checkers(lines)
+                store.on_change = follow
+
+        def follow(topic: Table, key: str, record: Record | None) -> None:
+            assert checkers is not None
+            checkers(topic, key, record)
+            if key.endswith("/roll-forward/state") and record is not None and b'"done":true' in record.data:
                 store.on_change = checkers
+                self._rolled_forward(lines, deleted)
 
         async def attempt() -> None:
             if store.on_change is watch:  # otherwise only the response to the last request was lost
@@ -199,6 +204,9 @@ class Restorer:
                 finally:
                     await driver.close()
 
+        deleted = set(filter(self._sim.history.is_deleted, self._versions))
+        if self._streams is not None:
+            self._streams.checker.store_lost()
         cluster.restore_metadata({topic: [] for topic in Table})
         store.on_change = watch
         if self._rotating is not None:
@@ -206,29 +214,29 @@ class Restorer:
         await self._repeat("the restore", attempt)
         assert store.on_change is not watch, "the restore has not written the instance id"
 
-    async def _check_numbering(self) -> None:
-        """Check that sequence ids grow across a restored roll. The simulated readers seldom see one before recovery."""
-        assert self._streams is not None
-        for stream in list(self._streams.checker.streams.values()):
-            if sum(not each.completed for each in stream.segments) < 2:
-                continue
-            newest = stream.segments[-1]
-            least = start_sequence_id(stream.segments, stream.segments[-2].number) + 1
-            with suppress(BookKeeperError):
-                async with self._cluster.client(self._cluster.client_runtime(OPERATOR)) as bk:
-                    last = await namespace_of(self._sim, bk).last(stream.name)
-                    if (
-                        last.position.segment == newest.number
-                        and last.sequence_id < least
-                        and newest in stream.segments
-                    ):
-                        raise Violation(f"after a restored roll, {stream.name} ends at sequence id {last.sequence_id}")
+    async def _roll_forward(self) -> None:
+        """Repeat `metadata roll-forward` until it succeeds, and interrupt some attempts."""
+        cluster = self._cluster
+        while True:
+            try:
+                async with cluster.client(cluster.client_runtime(OPERATOR)) as bk:
+                    driver = cluster.driver(OPERATOR)
+                    absent = await absent_bookies(driver, RestoreRecords(driver, await driver.admin.instance_id()))
+                    gone = [each for each in map(cluster.bookie_id, self._nemesis.damaged) if each in absent]
+                    async with asyncio.timeout(self._rng.random() * 0.5 if self._rng.random() < 0.5 else None):
+                        return await roll_forward(bk, without=gone or None)
+            except BookKeeperError as error:
+                self._sim.world.note(OPERATOR, f"cannot roll forward: {error}")
+            except TimeoutError:
+                self._sim.world.sometimes("restore: rolling forward is interrupted")
+            await asyncio.sleep(0.5)
 
     def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
         """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
         for key, cookie in cookies.items():
             tx.put(Table.COOKIES, key, cookie.data)
-        for line in (each for each in lines if isinstance(each, Ledger)):
+        _, rebuilt = summarise(lines, URI)
+        for line in (each for each in lines if isinstance(each, Ledger) and not (each.open and each.id in rebuilt)):
             if ledger_key(line.id) in ledgers and not self._is_usable(parse(line.data, line.id)):
                 self._sim.world.note(OPERATOR, f"puts the newest metadata of ledger {line.id} back")
                 tx.put(Table.LEDGERS, ledger_key(line.id), ledgers[ledger_key(line.id)].data)
@@ -244,12 +252,14 @@ class Restorer:
                 sim.history.ledgers[ledger_id].closed = None
             for promises in sim.tap.promises.values() if metadata is None or not metadata.closed else ():
                 promises.fenced.pop(ledger_id, None)  # a bookie that loses its disk cannot know of this fence
+
+    def _rolled_forward(self, lines: list[Line], deleted: set[int]) -> None:
+        for ledger_id in sorted(deleted):
+            self._sim.history.forget(ledger_id)
         if self._streams is not None:
             roots = [line for line in lines if isinstance(line, TreeNode) and line.path.endswith("/<default>")]
-            self._streams.checker.restored(
-                {root.path[len(PATH) + 1 :].rpartition("/")[0]: root.stamp for root in roots}
-            )
-            self._streams.restart_sink()
+            ids = {root.path[len(PATH) + 1 :].rpartition("/")[0]: root.stamp for root in roots}
+            self._streams.checker.rolled_forward(ids)
 
     def _is_usable(self, saved: LedgerMetadata) -> bool:
         """Whether the cluster must cope with this metadata of a ledger by itself.

@@ -96,9 +96,15 @@ class StreamPrograms:
             MergingPolicy(rng.choice((4000, 1 << 20, 1 << 20)), rng.choice((2, 2, 3)), grace) if self._merges else None
         )
 
-    def restart_sink(self) -> None:
-        """Continue with a new batch after a restore, which may have removed what the sink has published."""
-        self._epoch, self._batch = self._epoch + 1, []
+    def after_roll_forward(self, program: Program) -> Program:
+        """Make a program that consults the checker begin as `open_namespace` does, and wait for that to succeed."""
+
+        async def run(bk: BookKeeper, rng: random.Random) -> None:
+            if self.checker.suspended:
+                await namespace_of(self._sim, bk).context.gate.enter()
+            await program(bk, rng)
+
+        return run
 
     # --- applications ---
 

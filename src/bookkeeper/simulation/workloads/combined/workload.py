@@ -39,7 +39,7 @@ from ..ledgers.configuration import Configuration, draw
 from ..ledgers.programs import Programs, eventually, recover_and_verify, time_limit
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
-from .configuration import KEYED_WRITERS, STREAM_WRITERS, draw_combined
+from .configuration import CLUSTER_PROGRAMS, KEYED_WRITERS, STREAM_WRITERS, draw_combined
 from .drains import Drains
 from .keyed_streams import KeyedPrograms
 from .liveness import Liveness
@@ -189,7 +189,12 @@ class CombinedWorkload:
         if "drainers" in self.configuration.programs:
             self._drains = Drains(self.sim, self._streams.checker)
             table["drainers"] = "drainer", self._drains.operate
-        return table | self._streams.table
+        wait, ungated = (
+            self._streams.after_roll_forward,
+            (*CLUSTER_PROGRAMS, "stream writers", "takers", "sinks", "brokers"),
+        )
+        table |= self._streams.table
+        return {name: (prefix, run if name in ungated else wait(run)) for name, (prefix, run) in table.items()}
 
     async def _restore(self, clients: Clients) -> None:
         if self.configuration.restores:

@@ -1,0 +1,105 @@
+"""Summarises a backup, so that rolling forward reads only the streams and ledgers that may have changed. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from ...errors import BookKeeperError
+from ...metadata.formats.backup import Cluster, Header, Ledger, Line, TreeNode
+from ...metadata.formats.ledger import parse
+from ...record_format import RecordFormat, Style
+from ..formats.segment import decode_segment
+from ..names.pages import segment_records
+from ..names.paths import IDENTIFIER
+from ..segments.ledgers import MARK
+
+_RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
+_TOKEN = re.compile(r"/\.sinks/[^/]+/staging/[^/]+/(\d+)$")
+
+
+@dataclass(slots=True)
+class SavedStream:
+    """A stream as the backup has it."""
+
+    namespace: str
+    life: int
+    completed: int = 0
+    """The number of its last completed segment."""
+    last_ledger: int | None = None
+    """That segment's original ledger."""
+    open_ledgers: list[int] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Baseline:
+    """The parts of a backup that the restored store does not keep, or that would take a scan to find."""
+
+    uri: str
+    first_id: int = 0
+    next_id: int = 0
+    """With `first_id`, the ledger id counter before and after the backup."""
+    namespaces: list[str] = field(default_factory=list)
+    streams: dict[str, SavedStream] = field(default_factory=dict)
+    """By path."""
+    tokens: dict[int, str] = field(default_factory=dict)
+    """By ledger id, the paths of the records that mark staged ledgers as unpublished."""
+    password_ledgers: list[int] = field(default_factory=list)
+    """A stream's ledger for each password in use."""
+
+
+BASELINE_FORMAT = RecordFormat(Baseline, "summary of the backup", Style.COMPACT)
+
+
+def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
+    """Return a backup's summary, and its ledgers that need examining. Those are the open segments' and the ones that
+    no stream names, because a backup reads ledgers after streams."""
+    baseline, named, unnamed = Baseline(uri), set[int | None](), set[int]()
+    receipts: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
+    passwords: dict[bytes | None, int] = {}
+    newest: set[int | None] | None = None
+    for line in lines:
+        if isinstance(line, Header):
+            baseline.first_id = line.first_id
+        elif isinstance(line, Cluster):
+            baseline.next_id = line.next_id
+        elif isinstance(line, TreeNode) and (match := _RECEIPT.search(line.path)):
+            receipts[line.namespace][int(match[1])].append(int(match[2]))
+        elif isinstance(line, TreeNode):
+            with suppress(BookKeeperError):  # a damaged record is restored all the same
+                _add_node(baseline, named, line)
+        elif isinstance(line, Ledger):
+            newest = newest or {None, *(each.last_ledger for each in baseline.streams.values())}
+            if is_unnamed := line.id not in named and MARK.encode() in line.data:
+                unnamed.add(line.id)
+            if line.id in newest or (is_unnamed and line.open):
+                with suppress(BookKeeperError):
+                    passwords[parse(line.data, line.id).password] = line.id
+    for periods in receipts.values():  # only the newest can be of publishes that the backup lacks
+        old = (each for period in sorted(periods)[:-2] for each in periods[period])
+        unnamed.difference_update(each for each in old if not 0 < baseline.first_id <= each)
+    baseline.password_ledgers = sorted(passwords.values())
+    return baseline, unnamed.union(*(each.open_ledgers for each in baseline.streams.values()))
+
+
+def _add_node(baseline: Baseline, named: set[int | None], node: TreeNode) -> None:
+    path, is_stream, rest = node.path.partition(f"/{IDENTIFIER}")
+    if node.path == node.namespace:
+        baseline.namespaces.append(node.path)
+    elif match := _TOKEN.search(node.path):
+        baseline.tokens[int(match[1])] = node.path
+    elif is_stream and not rest:
+        baseline.streams[path] = SavedStream(node.namespace, node.stamp)
+    elif rest.startswith("/compaction/replaced_"):
+        named.update(decode_segment(each).stored_ledger_id for each in node.data.splitlines())
+    elif rest.startswith("/ledgers/") and (stream := baseline.streams.get(path)):
+        for segment in map(decode_segment, segment_records(node.path, node.data)):
+            if not segment.completed:
+                stream.open_ledgers.append(segment.ledger_id)
+                continue
+            named.add(segment.stored_ledger_id)
+            if segment.last_number >= stream.completed:
+                stream.completed, stream.last_ledger = segment.last_number, segment.ledger_of(segment.last_number)

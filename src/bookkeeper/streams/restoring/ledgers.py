@@ -1,0 +1,235 @@
+"""Reads ledgers whose metadata is missing or outdated, and stores new metadata for them.
+
+Every bookie is asked, since any may have joined an ensemble after the backup. A ledger ends before the first
+unconfirmed entry that none of them holds. That includes every acknowledged entry of which one replica is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import reduce
+from operator import or_
+
+from ...client.client import BookKeeper
+from ...client.reads.replicas import Copy, Replicas
+from ...client.wire.results import EXPLICIT_NEGATIVES, OK, READ, result_code
+from ...errors import (
+    BKError,
+    CorruptMetadata,
+    DigestMismatchError,
+    NoSuchLedger,
+    ServiceUnavailable,
+    StreamStateError,
+    UnauthorizedError,
+)
+from ...metadata.api import Versioned
+from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.walking import concurrently
+from ...protocol.digest import digest_for, master_key
+from ...protocol.messages import AddRequest, Flags, ReadRequest
+from ...quorum.distribution import Distribution
+from ...types import LAST_ADD_CONFIRMED, BookieId, DigestType
+from ..errors import CorruptEntryError
+from ..formats.entry import decode_entry
+from ..formats.label import LedgerLabel
+from ..formats.stored import StoredRecords
+from .layout import as_bits, find_ensembles, lowest
+
+MAX_ENTRIES = 1 << 31
+"""A ledger with a higher entry id is no segment."""
+
+
+class HeldLedgers:
+    """The ledgers on a set of bookies. Those in `optional` count as empty if they fail."""
+
+    def __init__(
+        self,
+        client: BookKeeper,
+        bookies: Sequence[BookieId],
+        passwords: Sequence[bytes],
+        optional: Collection[BookieId],
+    ) -> None:
+        self.context = client.context
+        self.bookies = bookies
+        self.passwords = passwords
+        self._optional = optional
+        self.may_miss_ledgers = len(optional) > 1
+        """Whether all replicas of a ledger could be on bookies that may return."""
+        self.failed: set[BookieId] = set()
+        self._known: dict[int, HeldLedger] = {}
+
+    async def get(self, ledger_id: int) -> HeldLedger:
+        """Fence a ledger and find its replicas. Raises `ServiceUnavailable` if a bookie does not respond."""
+        if ledger_id not in self._known:
+            stored = None
+            with suppress(NoSuchLedger, CorruptMetadata):
+                stored = await self.context.driver.ledgers.read(ledger_id, fresh=True)
+            await (ledger := HeldLedger(self, ledger_id, stored)).locate()
+            self._known[ledger_id] = ledger
+        return self._known[ledger_id]
+
+    def fail(self, bookie: BookieId, ledger_id: int) -> None:
+        if bookie not in self._optional:
+            raise ServiceUnavailable(
+                f"cannot roll the restored metadata forward yet: bookie {bookie} does not serve ledger {ledger_id}; "
+                "repair it, or stop it and run `bookkeeper metadata roll-forward --force`"
+            )
+        self.failed.add(bookie)
+
+
+class HeldLedger:
+    """The replicas of one ledger."""
+
+    def __init__(self, source: HeldLedgers, ledger_id: int, stored: Versioned[LedgerMetadata] | None) -> None:
+        self.id = ledger_id
+        self.stored = stored
+        self.held: dict[BookieId, int] = {}
+        self.entries = 0
+        """The entries that any bookie holds, as bits."""
+        self._source = source
+        self._context = source.context
+        self._lengths: dict[int, int] = {-1: 0}
+        self._confirmed = -1
+        self._last_read: tuple[int, Copy] | None = None
+        probe = LedgerMetadata(ledger_id, 1, 1, 1, {0: (BookieId(""),)})
+        self._replicas = Replicas(self._context, probe, digest_for(DigestType.DUMMY, b""))
+        self._digests = [digest_for(kind, b"") for kind in (DigestType.CRC32, DigestType.CRC32C)]
+        self._digests += [digest_for(DigestType.MAC, each) for each in source.passwords]
+        if stored is not None and stored.value.digest_type is not None:
+            self._digests = [digest_for(stored.value.digest_type, stored.value.password or b"")]
+
+    async def locate(self) -> None:
+        await self._list()
+        if self.held and self.stored is not None and not self.closed:  # bookies fence only those without metadata
+            await concurrently(self._fence(each, self.stored.value.password or b"") for each in self.held)
+            await self._list()
+
+    async def _list(self) -> None:
+        bookies = self._source.bookies
+        lists = await concurrently(self._replicas.listed(each, in_limbo=True) for each in bookies)
+        for bookie, listed in zip(bookies, lists, strict=True):
+            if listed is None:
+                self._source.fail(bookie, self.id)
+            elif listed.groups:
+                self.held[bookie] = as_bits(listed) if listed.groups[-1][1] < MAX_ENTRIES else 0
+        self.entries = reduce(or_, self.held.values(), 0)
+
+    async def _fence(self, bookie: BookieId, password: bytes) -> int:
+        request = ReadRequest(self.id, LAST_ADD_CONFIRMED, flags=int(Flags.DO_FENCING), master_key=master_key(password))
+        try:
+            return result_code((await self._context.bookies.request(bookie, request)).status, READ)
+        except BKError as error:
+            self._source.fail(bookie, self.id)
+            return error.code
+
+    @property
+    def closed(self) -> bool:
+        return self.stored is not None and self.stored.value.closed
+
+    @property
+    def highest(self) -> int:
+        return self.entries.bit_length() - 1
+
+    def has_all(self, last: int) -> bool:
+        return lowest(~self.entries) > last
+
+    async def read(self, entry_id: int) -> Copy | None:
+        """Return a verified replica of an entry, or None if there is none."""
+        if self._last_read is not None and self._last_read[0] == entry_id:
+            return self._last_read[1]
+        failed = []
+        for bookie in (each for each, bits in self.held.items() if bits >> entry_id & 1):
+            reply = await self._replicas.one(bookie, entry_id)
+            if reply.ok and (copy := self._verified(entry_id, reply.body)):
+                self._lengths[entry_id], self._confirmed = copy.length, max(self._confirmed, copy.last_confirmed)
+                self._last_read = (entry_id, copy) if len(copy.payload) < 100 else None  # as a final control entry is
+                return copy
+            if not (reply.ok or reply.unreadable or reply.code in EXPLICIT_NEGATIVES):
+                failed.append(bookie)
+        for bookie in failed:
+            self._source.fail(bookie, self.id)
+        return None
+
+    def _verified(self, entry_id: int, body: bytes) -> Copy | None:
+        unchecked = [digest_for(DigestType.DUMMY, b"")] if entry_id == 0 and len(self._digests) > 1 else []
+        for digest in self._digests + unchecked:
+            with suppress(DigestMismatchError):
+                confirmed, length, payload = digest.verify(self.id, entry_id, body)
+                if entry_id or length == len(payload):
+                    self._digests = [digest]
+                    return Copy(length, payload, b"", confirmed)
+        return None
+
+    async def records(self, entry_id: int, *, enveloped: bool = True) -> StoredRecords | None:
+        """Return an entry's records, or None if it is lost or is no entry of a stream."""
+        with suppress(CorruptEntryError):
+            if copy := await self.read(entry_id):
+                return decode_entry(copy.payload, enveloped=enveloped)
+        return None
+
+    async def end(self) -> int:
+        """Return the id of the last entry that may have been acknowledged."""
+        if self.stored is not None and self.closed:
+            return self.stored.value.last_entry_id
+        if self.entries:
+            await self.read(self.highest)
+        return self._confirmed + lowest(~(self.entries >> self._confirmed + 1))
+
+    async def adopt(self, label: LedgerLabel | None, end: int) -> None:
+        """Store the metadata of the ledger, closed at `end`, and mark it for repair if replicas are missing."""
+        if self.closed:
+            return
+        if self.stored is not None:
+            metadata = self.stored.value
+        else:
+            assert label is not None
+            metadata = label.metadata(await self._password())
+        if end not in self._lengths:
+            await self.read(end)
+        ensembles, incomplete = find_ensembles(self.held, metadata.ensemble_at(0), metadata.write_quorum, end + 1)
+        length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
+        metadata, driver = replace(metadata, ensembles=ensembles).close(end, length), self._context.driver
+        if incomplete:  # marked first too, in case this client dies; a worker drops the mark of a missing ledger
+            await self._write_back(metadata)
+            await driver.underreplication.mark(self.id, sorted(incomplete))
+        if self.stored is None:
+            self.stored = await driver.ledgers.create(self.id, metadata)
+        else:
+            self.stored = await driver.ledgers.write(self.id, metadata, self.stored.version)
+        if incomplete:
+            await driver.underreplication.mark(self.id, sorted(incomplete))
+
+    async def _password(self) -> bytes:
+        """Return the password with which the bookies accept a fence."""
+        for password in self._source.passwords:
+            for bookie in self.held:
+                if (code := await self._fence(bookie, password)) == OK:
+                    return password
+                if code == UnauthorizedError.code:
+                    break
+            else:
+                return password  # a bookie checks the password before it reads
+        raise UnknownPassword(
+            f"cannot roll the restored metadata forward: no ledger of the backup has the password of ledger {self.id}; "
+            "open its namespace with that password, or go on without it with `bookkeeper metadata roll-forward --force`"
+        )
+
+    async def _write_back(self, metadata: LedgerMetadata) -> None:
+        """Complete the replicas of the unconfirmed entries, which may have only one. Repair covers a failure."""
+        write_set, key = Distribution(*metadata.quorums).write_set, master_key(metadata.password or b"")
+        for entry_id in range(self._confirmed + 1, metadata.last_entry_id + 1):
+            holders = [each for each, bits in self.held.items() if bits >> entry_id & 1]
+            if len(holders) >= metadata.ack_quorum or (copy := await self.read(entry_id)) is None:
+                continue
+            entry = self._digests[0].package(self.id, entry_id, copy.last_confirmed, copy.length, copy.payload)
+            request = AddRequest(self.id, entry_id, entry, key, int(Flags.RECOVERY_ADD | Flags.HIGH_PRIORITY))
+            for bookie in map(metadata.ensemble_at(entry_id).__getitem__, write_set(entry_id)):
+                if bookie not in holders and bookie in self._source.bookies:
+                    with suppress(BKError):
+                        await self._context.bookies.request(bookie, request)
+
+
+class UnknownPassword(StreamStateError):
+    """The bookies accept none of the known passwords for a ledger."""

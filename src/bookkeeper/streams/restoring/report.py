@@ -1,0 +1,83 @@
+"""The result of rolling forward. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+from ...record_format import RecordFormat, Style
+
+SHOWN_IDS = 20
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredStream:
+    """The changes that rolling forward has made to one stream."""
+
+    namespace: str
+    name: str
+    topic: str | None = None
+    """The topic of which it is a partition."""
+    new: bool = False
+    """Whether the backup lacks it."""
+    segments: int = 0
+    """The segments that were open in the backup or are newer, and are back."""
+    records: int = 0
+    """The records in those segments."""
+    gaps: tuple[tuple[int, int], ...] = ()
+    """The first and last offset of each range that is not back whole. These offsets are not used again."""
+    former_name: str | None = None
+    """Its name in the backup, or the name that a newer stream has taken."""
+    problem: str | None = None
+    """The reason why it could not be rolled forward."""
+
+
+@dataclass(frozen=True, slots=True)
+class RollForwardReport:
+    """The streams that a restore has brought back from the bookies, and the ledgers that it could not place."""
+
+    streams: tuple[RestoredStream, ...]
+    left_over: tuple[int, ...]
+    """The ledgers that still have no metadata: plain ledgers, and segments of Java or of releases up to 0.4.0."""
+    unpublished: tuple[int, ...]
+    """The staged ledgers for which no commit was found. Bookies delete them."""
+    skipped_bookies: tuple[str, ...]
+    """The bookies that were not waited for."""
+
+    def __str__(self) -> str:
+        groups = defaultdict(list)
+        for each in self.streams:
+            groups[f"{'topic' if each.topic else 'stream'} {each.topic or each.name} in {each.namespace}"].append(each)
+        lines = [line for title, streams in sorted(groups.items()) for line in _describe(title, streams)]
+        for ids, what in (
+            (self.left_over, "not restored: plain ledgers, or segments of Java or of releases up to 0.4.0"),
+            (self.unpublished, "discarded: staged ledgers without a commit"),
+            (self.skipped_bookies, "not examined: bookies"),
+        ):
+            if ids:
+                more = f" and {len(ids) - SHOWN_IDS:,} more" if len(ids) > SHOWN_IDS else ""
+                lines.append(f"{what}: {', '.join(map(str, ids[:SHOWN_IDS]))}{more}")
+        lines.append(
+            "not restored: deletions, truncations and changes of settings, ACLs, users and subscribers since the backup"
+        )
+        return "\n".join(lines)
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def _describe(title: str, streams: list[RestoredStream]) -> list[str]:
+    records, segments = sum(each.records for each in streams), sum(each.segments for each in streams)
+    origin = ", newer than the backup" if all(each.new for each in streams) else ""
+    lines = [f"{title}{origin}: restored {_counted(records, 'record')} in {_counted(segments, 'segment')}"]
+    for each in streams:
+        lines += [f"  {each.name}: offsets {first} to {last} were deleted or are lost" for first, last in each.gaps]
+        if each.former_name:
+            lines.append(f"  {each.name}: its former name is {each.former_name}")
+        if each.problem:
+            lines.append(f"  {each.name}: not rolled forward: {each.problem}")
+    return lines
+
+
+REPORT_FORMAT = RecordFormat(RollForwardReport, "report of rolling forward", Style.COMPACT)
