@@ -70,6 +70,8 @@ class NamedSegments:
         """Status flags for the segments that `start` creates."""
         self.description: StreamLabel | None = None
         """The stream's part of each new segment's label. A writer needs it."""
+        self.attached: Sequence[SegmentMetadata] = ()
+        """The segments of the last `attach`, with their final flags."""
         self._last_completed: SegmentMetadata | None = None
         self.windowed = False
         """Whether `load` may omit the older segments of a long stream, as a writer does not need them."""
@@ -320,17 +322,15 @@ class NamedSegments:
         self._has_own_end = self._list.completed(before, segment.number, data) and had_own_end
         self._readers_list.created(seen, completed_name(segment.number), data)
 
-    async def attach(self, segments: Sequence[SegmentMetadata]) -> tuple[list[Operation], list[SegmentMetadata]]:
-        """Return the metadata operations that append completed segments, and the segments with their final flags. Do
-        not reuse `self` after committing the operations."""
+    async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
+        """Return the metadata operations that append completed segments. Do not reuse `self` after committing them."""
         head, _ = await self._owned()
         await self._page(len(segments))
-        segments = await self._with_tags(await self._with_confirmed_times(segments))
-        operations = head.attach(
+        segments = self.attached = await self._with_tags(await self._with_confirmed_times(segments))
+        return head.attach(
             [(segment.number, encode_segment(segment)) for segment in segments],
             last_txid=max(segment.last_txid for segment in segments),
         )
-        return operations, segments
 
     async def remove(self, segment: SegmentMetadata) -> None:
         """Delete an empty open segment, then its ledger. After a crash in between, maintenance deletes the ledger.

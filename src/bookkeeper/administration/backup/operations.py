@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from ...client.arguments import wrong_type
+from ...client.client import connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
 from ...metadata.formats.backup import Header
 from ...metadata.identity import RESTORING

@@ -53,6 +53,8 @@ class Options:
     """Whether to fail ledger and journal disks, on one bookie at a time, while autorecovery and rebalancing run."""
     compacting: bool = False
     """Whether every run of the combined workload has compacted streams or a compacted topic."""
+    restoring: bool = False
+    """Whether every run of the combined workload has streams, and loses its metadata store."""
     production: bool | None = False
     """Whether the combined workload simulates default settings, well-filled disks and lasting faults over weeks.
     None chooses that for odd seeds."""

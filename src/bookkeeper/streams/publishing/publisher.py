@@ -315,8 +315,8 @@ class Publisher:
                 continue
             if not decided:
                 store.check_capacity(len(some))
-            attaching, segments = await store.attach(place(state, some, now_ms, decided=decided))
-            operations += attaching
+            operations += await store.attach(place(state, some, now_ms, decided=decided))
+            segments = store.attached
             labels.append(description.with_segments(state.segments[-1] if state.segments else None, *segments))
             placed[name] = segments[0].number, segments[-1].number
         if before and placed:

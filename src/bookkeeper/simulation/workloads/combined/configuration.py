@@ -127,6 +127,8 @@ def _draw_background(rng: random.Random) -> dict[str, Any]:
 
 def _add_programs(rng: random.Random, run: Configuration, options: Options) -> None:
     workloads = subset(rng, ("ledgers", "streams"), 0.5) + subset(rng, ("sink", "brokers"), 0.2) or ("streams",)
+    if options.restoring and workloads == ("ledgers",):
+        workloads = ("streams", "sink")
     names = [*subset(rng, ("rebalancers", "recoverers", "healers"), 0.35), *subset(rng, ("replacers",), 0.15)]
     if "ledgers" in workloads:
         names += ["writers", *subset(rng, LEDGER_READERS, 0.2), *subset(rng, ("cancellers", "claimers"), 0.08)]
@@ -143,7 +145,7 @@ def _add_programs(rng: random.Random, run: Configuration, options: Options) -> N
     run.programs = {name: names.count(name) for name in names}
     run.spares += max(0, run.stream_quorums[0] - run.quorums[0]) + (rng.random() < 0.2)
     run.slow_programs = subset(rng, ("maintainers", "rebalancers", "recoverers", "healers", "sinks"), 0.6)
-    run.restores = rng.random() < 0.3
+    run.restores = rng.random() < 0.3 or options.restoring
     if options.healing:
         run.programs["healers"] = 1
     if options.hardening and "ledgers" in workloads:
