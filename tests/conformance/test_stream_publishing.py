@@ -20,6 +20,7 @@ from bookkeeper.streams.publishing.staged import Staging
 from bookkeeper.streams.reading.reader import Record
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.fake_bookie import fake_cluster
+from tests.support.long_streams import data_ledgers
 from tests.support.metadata_stores import StoreUnderTest
 
 MIN_UNIFORM = TransactionLimits(operations=9)
@@ -44,7 +45,7 @@ class Stage:
         return Namespace(self.client, tree, namespace.path, None, "other", AsyncExitStack())
 
     async def ledgers(self) -> set[int]:
-        return {ledger async for ledger in self.client.list_ledgers()}
+        return set(await data_ledgers(self.client))
 
 
 @pytest.fixture

@@ -36,6 +36,7 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.writing.writer import StreamWriter
+from tests.support.long_streams import data_ledgers
 
 SINKS = ("copied", "counted")
 KEYS = 7
@@ -258,7 +259,7 @@ class Campaign:
         segments = {
             segment.ledger_id for name in ("in", "copy", "counts") for segment in (await namespace.info(name)).segments
         }
-        ledgers = {ledger async for ledger in namespace.client.list_ledgers()}
+        ledgers = set(await data_ledgers(namespace.client))
         pooled = len(ledgers - segments)
         assert pooled <= 1, f"{pooled} ledgers are no segments; a writer keeps one in store"
 

@@ -16,6 +16,7 @@ from pyspark.sql import SparkSession
 
 import bookkeeper.sync
 from bookkeeper.spark.launch import spark_session
+from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from tests.support.waiting import wait_until
 
 from .support import LiveCluster, SparkCluster
@@ -98,4 +99,7 @@ def test_of_two_attempts_one_counts(remote: SparkSession, cluster: LiveCluster, 
     segments = {row.ledger_id for row in table(remote, streams.where, "segments").collect()}
     assert len(segments) == PARTS
     with bookkeeper.sync.connect(cluster.uri) as bk:
-        assert set(bk.list_ledgers()) - before == segments, "a ledger that is nobody's"
+        new = set(bk.list_ledgers()) - before
+        assert {each for each in new if RECEIPT_KEY not in bk.get_ledger_metadata(each).custom_metadata} == segments, (
+            "a ledger that is nobody's"
+        )

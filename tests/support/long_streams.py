@@ -2,6 +2,13 @@
 
 from bookkeeper.streams.publishing.drafts import SegmentDraft, place
 from bookkeeper.streams.publishing.marker import PublishKey
+from bookkeeper.streams.segments.receipts import RECEIPT_KEY
+
+
+async def data_ledgers(client):
+    """List the cluster's ledgers without the receipts, which expire by themselves."""
+    ids = [each async for each in client.list_ledgers()]
+    return [each for each in ids if RECEIPT_KEY not in (await client.get_ledger_metadata(each)).custom_metadata]
 
 
 async def add_segments(namespace, name, count, *, at_once=2000):

@@ -69,7 +69,7 @@ class NamedSegments:
         self.new_status = 0
         """Status flags for the segments that `start` creates."""
         self.description: StreamLabel | None = None
-        """The stream's part of each new segment's label. A writer needs it."""
+        """The stream's part of each new segment's label. Without it, segments get no label."""
         self.attached: Sequence[SegmentMetadata] = ()
         """The segments of the last `attach`, with their final flags."""
         self._last_completed: SegmentMetadata | None = None
@@ -306,7 +306,8 @@ class NamedSegments:
 
     def label(self, segment: SegmentMetadata, ledger: LedgerWriter) -> bytes:
         """Return the encoded label of a new segment whose predecessor is completed."""
-        assert self.description is not None
+        if self.description is None:
+            return b""
         stream = self.description.with_segments(self._last_completed, segment)
         return Label(Kind.SEGMENT, self._paths.namespace, [stream], [LedgerLabel.of(ledger.metadata)]).encode()
 

@@ -21,6 +21,7 @@ from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from tests.support.fake_bookie import FakeCluster
+from tests.support.long_streams import data_ledgers
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)
 PARTS = 5
@@ -111,7 +112,7 @@ async def check(namespace: Namespace, name: str, segments: int) -> None:
 async def ledgers_of(namespace: Namespace, *names: str) -> None:
     """Check that every ledger belongs to a segment."""
     segments = [segment for name in names for segment in (await namespace.info(name)).segments]
-    there = [ledger async for ledger in namespace.client.list_ledgers()]
+    there = await data_ledgers(namespace.client)
     assert sorted(there) == sorted(segment.ledger_id for segment in segments)
 
 

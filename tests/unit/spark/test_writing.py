@@ -23,6 +23,7 @@ from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.staging import encode_run, load_run
 from tests.support import sink
 from tests.support.fake_bookie import FakeCluster
+from tests.support.long_streams import data_ledgers
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)
 
@@ -61,13 +62,13 @@ async def test_a_batch_is_rewritten_after_a_driver_crash_without_leaking_ledgers
     await commit(namespace, 7, [await written(namespace, replace(BATCH, run="0b"), 0, "a")])
     assert await contents(namespace, "a") == [b"0 0", b"0 1", b"0 2"]
     segments = (await namespace.info("a")).segments
-    assert [ledger async for ledger in namespace.client.list_ledgers()] == [segments[0].ledger_id]
+    assert await data_ledgers(namespace.client) == [segments[0].ledger_id]
 
 
 async def test_abort_deletes_only_unpublished_ledgers(namespace: Namespace) -> None:
     message = await written(namespace, BATCH, 0, "a")
     await end_runs(namespace, [None], BATCH)
-    assert [ledger async for ledger in namespace.client.list_ledgers()] == []
+    assert await data_ledgers(namespace.client) == []
     message = await written(namespace, replace(BATCH, run="0b"), 0, "a")
     await commit(namespace, 7, [message])
     await end_runs(namespace, [message, None])

@@ -47,6 +47,7 @@ from bookkeeper.streams.tools.start_text import Last, resolved
 from bookkeeper.streams.topics.members import Node
 from bookkeeper.streams.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
+from tests.support.long_streams import data_ledgers
 
 EAGER = CompactionPolicy(min_dirty_ratio=0, grace=0)
 HOUR = 3600
@@ -99,7 +100,7 @@ async def compact(ns, policy=EAGER, **options):
 
 async def spare_ledgers(ns, name="a"):
     used = {each.stored_ledger_id for each in (await ns.info(name)).segments} if await ns.exists(name) else set()
-    return {each async for each in ns.client.list_ledgers()} - used
+    return set(await data_ledgers(ns.client)) - used
 
 
 def last_of_each_key(records):
@@ -353,12 +354,12 @@ async def test_a_slow_compaction_is_not_taken_for_a_crashed_one(ns, advance, mon
     assert (await compact(ns, pause=pause)).removed == 2
 
 
-async def test_no_ledger_is_deleted_while_garbage_collection_is_suspended(ns, monkeypatch):
+async def test_nothing_is_compacted_while_garbage_collection_is_suspended(ns, monkeypatch):
     await write(ns, "aa")
     with monkeypatch.context() as patch:
         patch.setattr(ns.client.context.driver, "gc_suspended", AsyncMock(return_value=True))
         done = await compact(ns)
-    assert (done.removed, done.deleted, done.due_in) == (1, (), compactor.RETRY_SECONDS)
+    assert (done.removed, done.deleted, done.due_in) == (0, (), compactor.RETRY_SECONDS)
     assert (await compact(ns)).deleted
 
 

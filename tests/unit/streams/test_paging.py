@@ -15,7 +15,7 @@ from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import DyingTree, Killed, lives
-from tests.support.long_streams import add_segments, publish_batch
+from tests.support.long_streams import add_segments, data_ledgers, publish_batch
 
 LIST = "/ns/a/<default>/ledgers"
 
@@ -44,7 +44,7 @@ async def read(ns, name="a", **options):
 
 
 async def ledgers(ns):
-    return len([each async for each in ns.client.list_ledgers()])
+    return len(await data_ledgers(ns.client))
 
 
 async def test_paging_starts_beyond_the_threshold_and_changes_no_segment(ns):

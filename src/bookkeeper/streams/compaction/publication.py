@@ -17,7 +17,7 @@ from itertools import chain
 from ...client.writer import LedgerWriter
 from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
 from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
-from ..formats.label import Kind, Label, LedgerLabel, StreamLabel, with_size
+from ..formats.label import Kind, Label, LedgerLabel, StreamLabel
 from ..formats.segment import SegmentMetadata
 from ..names.logs import LogRecords
 from ..names.segments import CODEC, SegmentList
@@ -86,13 +86,13 @@ class Publication:
         return ledger
 
     async def label(self, copy: SegmentMetadata, ledger: LedgerWriter | None) -> SegmentMetadata:
-        """End a complete copy's ledger with its label, and return the copy's metadata with the final size."""
+        """End a complete copy's ledger with its label, and return the copy. Policies do not count the label's bytes."""
         if ledger is None:
             return copy
         stream = self._description.with_segments(None, _dated(copy, self._latest_ms()))
         label = Label(Kind.COPY, self._paths.namespace, [stream], [LedgerLabel.of(ledger.metadata)])
         await ledger.append(label.as_entry(copy.last_txid, copy.records))
-        return with_size(copy, ledger.length)
+        return copy
 
     async def keep_alive(self) -> None:
         """Store a heartbeat for each ledger that this compaction has not yet committed, so that cleanup keeps it.

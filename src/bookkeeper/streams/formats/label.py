@@ -152,14 +152,6 @@ def as_written(segment: SegmentMetadata, number: int) -> SegmentMetadata:
     return replace(member, status=member.status & ~3, min_entry=0, min_slot=0, cleaned=None, survivors=None)
 
 
-def with_size(copy: SegmentMetadata, size: int) -> SegmentMetadata:
-    """Set the size of a compacted or merged segment's ledger, which the label within it cannot know."""
-    cleaned, merged = copy.cleaned, copy.merged
-    return replace(
-        copy, cleaned=cleaned and cleaned._replace(bytes=size), merged=merged and merged._replace(bytes=size)
-    )
-
-
 def flag_as_draft(entry: bytes) -> bytes:
     """Flag the first entry of a staged ledger or a copy, so that a restore can discard it if no label names it."""
     return b"%b%c%b" % (entry[:_DRAFT_BYTE], entry[_DRAFT_BYTE] | _DRAFT_BIT, entry[_DRAFT_BYTE + 1 :])

@@ -17,8 +17,8 @@ from ...errors import StreamStateError
 from ...metadata.id_blocks import BLOCK_BITS
 from ...metadata.walking import gather_bounded
 from ..dlsn import DLSN
-from ..formats.label import Kind, last_record, with_size
-from ..formats.records import CONTROL
+from ..formats.kinds import is_content
+from ..formats.label import Kind, last_record
 from ..formats.segment import MAX_RECORDS, NO_LEDGER, TAGGED, Cleaned, SegmentMetadata, Survivors
 from ..reading.segment_list import retained
 from ..retention.policies import COMPACTION
@@ -118,7 +118,7 @@ class Chain:
                 return None
             if entry_id == end:
                 last_txid = records[-1].txid
-            if not (last := last_record(records)).flags & CONTROL:
+            if is_content((last := last_record(records)).flags):
                 break
         return segment.complete(
             last_txid=last_txid,
@@ -163,9 +163,9 @@ class Chain:
                 continue
             ledger = await self._ledgers.get(copy.stored_ledger_id or 0)
             is_newer = all((each.stored_ledger_id or 0) < ledger.id for each in old)
-            if is_newer and ledger.has_all(ledger.highest) and (label := await ledger.read(ledger.highest)):
+            if is_newer and ledger.has_all(ledger.highest):
                 self.ends[ledger.id] = ledger.highest
-                self.segments[parts[0] : parts[-1] + 1] = [with_size(copy, label.length)]
+                self.segments[parts[0] : parts[-1] + 1] = [copy]
         for at, segment in enumerate(self.segments):
             if self._compacts and retained([segment]) and await self.is_gone(segment):
                 self.segments[at] = _emptied(segment, self._now_ms)
