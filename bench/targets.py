@@ -14,7 +14,7 @@ import bookkeeper
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run as run_on_loop
 
-from . import many_ledgers, report
+from . import many_ledgers, report, restores
 from .clients import Driver, ledgers_driver
 from .compare import features, latency, throughput
 from .compare.clusters import shared_clusters
@@ -121,6 +121,8 @@ def targets() -> Iterator[Target]:
         yield Target(f"Ledger {figure}, against Java", _quotient(features.CREATES, figure), 1, at_least=True)
     yield Target(PLACEMENT, _quotient(PLACEMENT, "CPU µs"), 1.2)
     yield Target(RECOVERY, _quotient(RECOVERY, "ms"), 3)
+    yield Target(restores.ROLLING, _quotient(restores.ROLLING, "total CPU ms"), 2)
+    yield Target(restores.AGED, _quotient(restores.AGED, "total CPU ms"), 1.2)
     yield Target(f"{costs.TAKEOVER}: metadata calls", _ours(costs.TAKEOVER, "metadata calls"), 20)
     yield Target(f"{costs.TAKEOVER}: CPU time, against the baseline", _quotient(costs.TAKEOVER, "CPU ms"), 0.5)
     yield Target(f"{costs.BACKLOG}: CPU time, against the baseline", _quotient(costs.BACKLOG, "servers' CPU µs"), 0.65)
@@ -148,6 +150,7 @@ PARTS = {
     "creates": features.creates,
     "placement": placement,
     "recovery": recovery,
+    "rolling forward": restores.measure,
     "takeover": costs.takeover,
     "backlog": costs.backlog,
     **{f"{size} ledgers on {store}": partial(many_ledgers.measure, store, size) for store in STORES for size in SIZES},

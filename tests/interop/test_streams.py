@@ -315,6 +315,20 @@ async def test_recovered(client: str, writes: Streams, other: Streams, log: str,
     await both_read(writes, other, log, seen)
 
 
+@pytest.mark.parametrize("seen_at_once", [False, True])
+@verifies(AREA, "each recovers the other's open segment and continues")
+async def test_java_takes_over_after_the_labelled_entry(
+    java: JavaStreams, ours: OurStreams, seen_at_once: bool
+) -> None:
+    seen: list[Seen] = []
+    await ours.namespace.create(log := f"labelled-{seen_at_once}")
+    for owner in (ours, java):
+        writer, records = await owner.writer(log, seen_at_once=seen_at_once), some(1, len(seen) + 1)
+        seen += expect(await writer.write(records), records, len(seen))
+        await (writer.abort() if owner is ours else writer.close())
+    await both_read(ours, java, log, seen)
+
+
 @EACH
 @verifies(AREA, "an abandoned empty segment is removed and its number reused")
 async def test_an_empty_segment_is_taken_back(client: str, other: Streams, ours: OurStreams, log: str) -> None:

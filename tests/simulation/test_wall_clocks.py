@@ -64,6 +64,8 @@ READERS = {
     "streams/publishing/staged.py": "a run's heartbeat, only if its caller passes no cluster clock",
     "streams/reading/history.py": "whether a reader's start time lies in the past",
     "streams/segments/ledgers.py": "handed to `streams/segments/intents.py`",
+    "streams/segments/receipts.py": "the period of a receipt, within the bounds of the cluster's clock",
+    "streams/restoring/adoption.py": "when a restored segment was completed, or an already deleted ledger replaced",
     "streams/segments/intents.py": "when an intent was stored, for `doctor`",
     "doctor/namespaces/orphans.py": "the age of an intent, for display",
     "doctor/namespaces/topics.py": "compared with the time of a compaction, for a note of `doctor`",

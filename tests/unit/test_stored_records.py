@@ -24,6 +24,7 @@ from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
 from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
 from bookkeeper.streams.names.paths import LogPaths
@@ -363,3 +364,20 @@ async def test_credentials(driver, namespace):
 def test_the_copy_of_the_producer_state():
     stored = producer_state._FORMAT.encode(producer_state._Copy(7, "S1MB//////////8="))
     assert stored == b'{"v": 1, "segment": 7, "snapshot": "S1MB//////////8="}\n7c056ed0\n'
+
+
+def test_segment_label():
+    stream = label.StreamLabel("a", 3, {"codec": "kv1"}, {}).with_segments(
+        None, SegmentMetadata(ledger_id=7, first_txid=9, number=1)
+    )
+    ledger = label.LedgerLabel.of(LedgerMetadata(7, 1, 1, 1, {0: (B,)}, password=b"secret"))
+    payload = (own := label.Label(label.Kind.SEGMENT, "/ns", [stream], [ledger])).encode()
+    assert payload[:3] == b"BL\x01"
+    text = zlib.decompress(payload[3:])
+    assert text == (
+        b'{"kind":"segment","ledgers":[{"ack_quorum":1,"custom":{},"digest":"CRC32C","ensemble":["b:1"],"id":7,'
+        b'"write_quorum":1}],"namespace":"/ns","streams":[{"defaults":{},"life":3,"name":"a","offloads":[],'
+        b'"previous":null,"segments":["5;7;9;1;0;0;-1"],"settings":{"codec":"kv1"},"topic_mark":null}],"v":1}'
+    )
+    extended = payload[:3] + zlib.compress(text.replace(b'"life"', b'"new":1,"life"').replace(b'"v"', b'"new":1,"v"'))
+    assert label.decode_label(SimpleNamespace(flags=1, payload=extended), 7) == own

@@ -201,3 +201,25 @@ def test_doctor_and_the_metrics_report_the_newest_backup_only_if_a_machine_keeps
     }
     assert report() == (age, ["backup-overdue", "backup-failing"])
     assert "/backups on host1: the disk is full" in doctor()
+
+
+def test_the_newest_contents_win_over_a_later_backup_of_a_lagging_member(tmp_path):
+    async def allocate():
+        async with driver_of(uri, RealRuntime()) as driver:
+            await driver.ids.allocate()
+
+    (tmp_path / "leader").mkdir()
+    run("init", "--uri", uri := f"sqlite://{tmp_path}/leader/meta.db")
+    shutil.copytree(tmp_path / "leader", tmp_path / "member")
+    asyncio.run(allocate())
+    run("backup", periodic := tmp_path / "periodic", "--uri", uri)
+    run("backup", lagging := tmp_path / "lagging", "--uri", f"sqlite://{tmp_path}/member/meta.db")
+    assert f"{periodic} has the newest" in run("verify", lagging, "--or", periodic)
+    asyncio.run(allocate())
+    run("backup", current := tmp_path / "current", "--uri", uri)
+    assert f"{current} has the newest" in run(
+        "restore", periodic, "--or", current, "--uri", f"sqlite://{tmp_path}/new.db"
+    )
+    run("init", "--uri", other := f"sqlite://{tmp_path}/other.db")
+    run("backup", tmp_path / "foreign", "--uri", other)
+    assert "different clusters" in run("verify", periodic, "--or", tmp_path / "foreign", code=1)
