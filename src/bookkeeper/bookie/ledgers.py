@@ -110,6 +110,8 @@ class LedgerTable:
         self._expected: dict[int, BookieLedger] = {}  # of ledgers that do not exist yet, while polls wait for them
         self._trim_scheduled = False
         self._deleted: dict[int, float] = {}  # ledger id -> when to forget it; least recently used first
+        self.unjournaled_fences: set[int] = set()
+        """The ledgers that only `fence_orphan` has fenced."""
         self.on_polls_due: Callable[[BookieLedger, int | None], None] = _no_polls
         """Called as `(ledger, lac)` to wake the long polls that the new LAC satisfies. `lac=None` wakes them all."""
 
@@ -228,8 +230,10 @@ class LedgerTable:
 
     def fence_orphan(self, ledger_id: int) -> None:
         """Fence a ledger whose metadata was lost in a rollback of the metadata store, so that no writer can add to it.
-        The fence is durable after the next checkpoint."""
+        The fence is durable after the next checkpoint, or once a client repeats it."""
         if self._storage.ledger_exists(ledger_id):
+            if not self._storage.is_fenced(ledger_id):
+                self.unjournaled_fences.add(ledger_id)
             self._storage.set_fenced(ledger_id)
             self.find(ledger_id).fence()
 
@@ -239,6 +243,7 @@ class LedgerTable:
         """Drop the in-memory state of a ledger that is about to be deleted. If it was fenced or in limbo, remember its
         id for a while so that adds are still refused."""
         handle = self._handles.pop(ledger_id, None)
+        self.unjournaled_fences.discard(ledger_id)
         if self.refuses_adds(ledger_id):
             self._remember(ledger_id, FENCED_AND_DELETED_SECONDS)
         if handle is not None and handle.polls:

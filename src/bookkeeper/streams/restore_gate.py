@@ -41,7 +41,7 @@ class RestoreGate:
         """Update `pending` and `new_topics`, and return the former. Raises `MetadataError`."""
         driver = self._context.driver
         self._records = self._records or RollForwardRecords(self._tree, await driver.cluster_directory())
-        state = await self._records.state() and await driver.roll_forward_state()
+        state = None if await self._records.state() is None else await driver.roll_forward_state()
         self.pending = state is not None and not state.done
         self.new_topics = frozenset(state.new_topics.get(self._namespace, ()) if state else ())
         return self.pending

@@ -40,14 +40,16 @@ class Fences:
         Raises `UnauthorizedAccessError` or `FencedAndDeletedError` without fencing.
         """
         handle = self._ledgers.open(ledger_id, key)
-        if self._state.failed_journals and (handle.fence_waiters is not None or not handle.fenced):
+        journaled = handle.fenced and ledger_id not in self._ledgers.unjournaled_fences
+        if self._state.failed_journals and (handle.fence_waiters is not None or not journaled):
             raise OSError(errno.EIO, f"cannot fence ledger {ledger_id}: the journal has failed")
         if handle.fence_waiters is not None:
             handle.fence_waiters.append(durable)
-        elif handle.fenced:
+        elif journaled:
             durable()
         else:
             self._storage.set_fenced(ledger_id)
+            self._ledgers.unjournaled_fences.discard(ledger_id)
             handle.fence()
             handle.fence_waiters = [durable]
             self._journals.append(handle, fence_record(ledger_id), partial(self._durable, handle))

@@ -14,7 +14,7 @@ from operator import or_
 
 from ...client.client import BookKeeper
 from ...client.reads.replicas import Copy, Replicas
-from ...client.wire.results import EXPLICIT_NEGATIVES, OK, READ, result_code
+from ...client.wire.results import EXPLICIT_NEGATIVES, READ, result_code
 from ...errors import (
     BKError,
     CorruptMetadata,
@@ -202,15 +202,10 @@ class HeldLedger:
             await driver.underreplication.mark(self.id, sorted(incomplete))
 
     async def _password(self) -> bytes:
-        """Return the password with which the bookies accept a fence."""
+        """Fence the ledger durably, and return the password with which the bookies accept that."""
         for password in self._source.passwords:
-            for bookie in self.held:
-                if (code := await self._fence(bookie, password)) == OK:
-                    return password
-                if code == UnauthorizedError.code:
-                    break
-            else:
-                return password  # a bookie checks the password before it reads
+            if UnauthorizedError.code not in await concurrently(self._fence(each, password) for each in self.held):
+                return password
         raise UnknownPassword(
             f"cannot roll the restored metadata forward: no ledger of the backup has the password of ledger {self.id}; "
             "open its namespace with that password, or go on without it with `bookkeeper metadata roll-forward --force`"
