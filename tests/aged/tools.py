@@ -160,6 +160,7 @@ NOT_RUN = {
     "disks unpack-fences",
     "it needs a store without a cluster, or stopped bookies, and writes or removes every record": "metadata restore, "
     "metadata init, shell initnewcluster, shell metaformat, shell nukeexistingcluster",
+    "it needs a restored store, and `bench/restores.py` measures it beside old segments": "metadata roll-forward",
     "it reads all of a backup file, and no cluster": "metadata verify",
     "it needs a stopped bookie, and must look for it in every ledger": "shell decommissionbookie, "
     "bookies decommission, shell updateledgers, shell updateBookieInLedger",

@@ -182,3 +182,8 @@ def any_two_bookies_decide_the_time(monkeypatch):
 def idle_writers_stay_on_read_only_bookies(monkeypatch):
     """A stream writer leaves a read-only bookie only when an append fails there."""
     monkeypatch.setattr(Sender, "_check_bookies", lambda _: None)
+
+
+@mutation(runs_where(lambda run: run.restores and "stream writers" in run.programs))
+def segments_get_no_label(monkeypatch):
+    monkeypatch.setattr(Sender, "_label", lambda *_: None)

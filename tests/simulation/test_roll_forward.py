@@ -36,6 +36,7 @@ from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.publishing import publisher
+from bookkeeper.streams.restoring.ledgers import HeldLedgers
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.rows.ddl import parse_columns
 from bookkeeper.streams.segments import receipts
@@ -64,10 +65,10 @@ class Site:
         header = Header(instance_id=await driver.admin.instance_id(), time_ms=0, layout=None)
         await write_backup(driver, header, namespaces, self.backup)
 
-    async def restore(self, **options):
+    async def restore(self, kept=(), **options):
         """Lose the store, restore the backup, and give the bookies time to report."""
         store, checkers = self.cluster.store, self.cluster.store.on_change
-        self.cluster.restore_metadata({table: [] for table in Table})
+        self.cluster.restore_metadata({table: [] for table in Table} | {Table.TREE: [*kept]})
         store.on_change = None
         await self.bk.close()
         await (driver := MemoryDriver(store, self.runtime, name="w")).open()
@@ -427,3 +428,27 @@ async def test_receipts_expire(site, monkeypatch):
         await site.ns.maintain()
         assert len(site.s.metadata.ledger_ids()) == ledgers
         await asyncio.sleep(20)
+
+
+@simulated
+async def test_a_namespace_that_has_survived_only_gets_its_ledgers_back(site):
+    await site.write("a", "o")
+    await site.back_up()
+    await site.ns.delete("a")
+    await site.write("a", "x", "y")
+    await site.restore([each for key, each in site.cluster.store.records(Table.TREE).items() if key[2:5] == "/ns"])
+    await site.admin.roll_forward()
+    assert await site.read("a") == "xy"
+    assert [name async for name in site.ns.list()] == ["a"]
+
+
+@simulated
+async def test_a_restored_ledger_stays_fenced_after_a_power_loss(site):
+    await site.write("a", "x")
+    for each in site.cluster.bookies.values():
+        each.parts.ledgers.fence_orphan(0)
+    held = await HeldLedgers(site.bk, [*map(site.cluster.bookie_id, site.cluster.names)], [b""], ()).get(0)
+    await held._password()
+    site.cluster.machine(name := min(held.held).partition(":")[0]).power_off()
+    await site.s.start(name)
+    assert site.cluster.bookies[name].storage.is_fenced(0)

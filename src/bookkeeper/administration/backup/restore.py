@@ -7,13 +7,14 @@ be repeated: running it again completes an interrupted restore.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import Any, BinaryIO
 
 from ...client.placement.mapping import update_record
-from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists
+from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists, MetadataError
 from ...metadata.api import MetadataDriver
 from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
 from ...metadata.identity import RESTORING
@@ -26,7 +27,7 @@ from ...streams.restoring.baseline import BASELINE_FORMAT, summarise
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines
-from .namespaces import belongs_to, rebound, write_namespace
+from .namespaces import belongs_to, read_namespace, rebound, select_namespaces, write_namespace
 
 
 async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> tuple[str | None, tuple[str, ...]]:
@@ -77,6 +78,12 @@ async def restore(
     found, _ = await check_target(driver, uri, backup)
     await driver.restores.set_instance_id(found, placeholder)
     await driver.restores.prepare(header.layout)
+    records = RestoreRecords(driver, header.instance_id)
+    begun = await records.roll_forward_state() if found == placeholder and roll_forward else None
+    if begun is None or begun.value.displaced is not None:  # the latter is left from an earlier restore
+        hold = await _suspend_gc(runtime, records)
+        if roll_forward:
+            await _prepare_roll_forward(runtime, records, hold, uri, await _restored_lines(driver, uri, file, backup))
     kept, loaded = [], 0
     for path, lines in groupby(read_lines(file), lambda line: line.namespace if isinstance(line, TreeNode) else None):
         if path is None:
@@ -90,30 +97,47 @@ async def restore(
         else:
             progress(Progress(f"restoring namespace {path}"))
             await write_namespace(driver.tree, [line for line in lines if isinstance(line, TreeNode)], uri)
-    hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
-    records = RestoreRecords(driver, header.instance_id)
-    if earlier := await records.hold_or_suspicion():  # bookies must report again
-        hold = Hold(hold.reason, max(hold.time_ms, earlier.value.time_ms + 1))
-        await records.resume_gc(earlier.version)
-    await records.rolling.clear()
-    await records.suspend_gc(hold)
-    if roll_forward:
-        await _prepare_roll_forward(runtime, records, uri, file)
     await driver.restores.set_instance_id(placeholder, header.instance_id)
     return kept
 
 
-async def _prepare_roll_forward(runtime: Runtime, records: RestoreRecords, uri: str, file: BinaryIO) -> None:
+async def _suspend_gc(runtime: Runtime, records: RestoreRecords) -> Hold:
+    """Store a new hold, so that all bookies report again."""
+    hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
+    if earlier := await records.hold_or_suspicion():
+        hold = Hold(hold.reason, max(hold.time_ms, earlier.value.time_ms + 1))
+        await records.resume_gc(earlier.version)
+    await records.rolling.clear()
+    await records.suspend_gc(hold)
+    stored = await records.hold()
+    assert stored is not None
+    return stored.value
+
+
+async def _restored_lines(driver: MetadataDriver, uri: str, file: BinaryIO, backup: BackupInfo) -> Iterable[Line]:
+    """Return the backup's lines, with the store's own version of each namespace that has survived in it."""
+    paths: Sequence[str] = backup.namespaces
+    if not paths:
+        with suppress(MetadataError):
+            paths, _ = await select_namespaces(driver.tree, uri, backup.instance_id, None)
+    kept = [path for path in paths if is_bound(await driver.tree.get(path, fresh=True))]
+    nodes = [node for path in kept for node in await read_namespace(driver.tree, path)]
+    return chain(
+        nodes, (line for line in read_lines(file) if not (isinstance(line, TreeNode) and line.namespace in kept))
+    )
+
+
+async def _prepare_roll_forward(
+    runtime: Runtime, records: RestoreRecords, hold: Hold, uri: str, lines: Iterable[Line]
+) -> None:
     worker = runtime.workers("backup")
     try:
-        baseline, ledger_ids = await worker.submit(summarise, read_lines(file), uri)
+        baseline, ledger_ids = await worker.submit(summarise, lines, uri)
     finally:
         await worker.close()
     await records.rolling.put(BASELINE, BASELINE_FORMAT.encode(baseline))
     await records.rolling.add_ids(FOUND, ledger_ids)
-    hold = await records.hold()
-    assert hold is not None
-    await records.rolling.begin(RollForwardState(hold.value.time_ms, needs_review=bool(ledger_ids)))
+    await records.rolling.begin(RollForwardState(hold.time_ms, needs_review=bool(ledger_ids)))
 
 
 async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None:

@@ -25,7 +25,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 from ...errors import (
-    BKError,
     BookKeeperError,
     IncorrectParameterError,
     LockError,
@@ -247,7 +246,7 @@ class Publisher:
                     await self._tree.commit(operations)
         elif operations:
             await self._tree.commit(operations)
-            with suppress(BKError):  # an empty epoch needs no bookies, and can be published again without harm
+            with suppress(BookKeeperError):  # an empty epoch needs no bookies, and can be repeated without harm
                 await context.receipts(await context.defaults.own_policy()).store(label)
 
     # --- one publish, by the owner of its streams ---

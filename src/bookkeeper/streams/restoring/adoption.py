@@ -173,7 +173,7 @@ async def prepare_stream(context: NamespaceContext, lineage: Lineage) -> Stream:
     if not lineage.sightings:
         return stream
     newest, own = lineage.sightings[-1].stream, await stream.settings.own()
-    wanted = dict(own if lineage.saved and own else newest.settings)
+    wanted = dict(own if own and (lineage.saved or stream.records.max_segment.value) else newest.settings)
     if policies.CODEC in newest.settings:
         wanted.setdefault(policies.CODEC, newest.settings[policies.CODEC])
     distinct = {str(each.get(SCHEMA)): each for each in (own, *(one.stream.settings for one in lineage.sightings))}

@@ -198,7 +198,9 @@ class _Attempt:
             if path in self._baseline.namespaces or any(each.saved for each in some):
                 continue
             newest = max((each.sightings[-1] for each in some), key=lambda one: one.label.ledger_id)
-            await NamespaceSettings(tree, path).put(newest.stream.defaults)
+            await NamespaceSettings(tree, path).put(
+                newest.stream.defaults | await self._namespaces[path].context.defaults.own()
+            )
             try:
                 await resolve(tree, path)
             except NamespaceNotBoundError:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 from ...client.arguments import LedgerShape
@@ -129,9 +129,12 @@ class StreamLedgers:
         other._replication, other._custom_metadata = replication, custom_metadata
         return other
 
-    def tagged(self, key: str) -> Self:
-        """Return a copy whose ledgers also have this key in their custom metadata."""
-        return self.like(self._replication, {**self._custom_metadata, key: b"1"})
+    def for_receipts(self, key: str, write_quorum: int, ack_quorum: int) -> Self:
+        """Return a copy whose ledgers have these quorums, and also this key in their custom metadata."""
+        wanted = replace(
+            self._replication, ensemble_size=write_quorum, write_quorum=write_quorum, ack_quorum=ack_quorum
+        )
+        return self.like(wanted, {**self._custom_metadata, key: b"1"})
 
     def prioritised(self, high_priority: bool) -> Self:
         """Return a copy whose `create_marked` uses full bookies too, if `high_priority` is set."""

@@ -16,7 +16,17 @@ from functools import partial
 
 from ...client.client import BookKeeper
 from ...client.writer import LedgerWriter
-from ...errors import BookKeeperError, LedgerExistError, NoSuchRecord, RecordExists, RecordRefused
+from ...errors import (
+    AccessError,
+    BKError,
+    BookKeeperError,
+    ClientClosedError,
+    LedgerExistError,
+    NoSuchRecord,
+    RecordExists,
+    RecordRefused,
+    ServiceUnavailable,
+)
 from ...metadata.tree import RecordTree
 from ...metadata.walking import gather_bounded
 from ..formats.label import COMMITTED, Label, LedgerLabel
@@ -40,32 +50,48 @@ class Receipts:
         self._client = client
         self._tree = tree
         self._directory = f"{namespace}/{RECEIPTS}"
-        self._ledgers = ledgers.tagged(RECEIPT_KEY).prioritised(True)  # an offload must be able to free full disks
+        self._ledgers = ledgers.prioritised(True)  # an offload must be able to free full disks
 
     @asynccontextmanager
     async def around(self, label: Label) -> AsyncIterator[None]:
-        """Store a receipt for the transaction that the block commits. Raises `BKError`, `MetadataError`."""
-        ledger = await self._create()
+        """Store a receipt for the transaction that the block commits. Raises `ServiceUnavailable` if bookies fail."""
         try:
-            await ledger.append(replace(label, ledgers=[LedgerLabel.of(ledger.metadata), *label.ledgers]).as_entry())
-            yield
-            await ledger.append(COMMITTED)
-        finally:
-            await self._ledgers.close(ledger)
+            ledger = await self._create(label)
+            try:
+                own = LedgerLabel.of(ledger.metadata)
+                await ledger.append(replace(label, ledgers=[own, *label.ledgers]).as_entry())
+                yield
+                await ledger.append(COMMITTED)
+            finally:
+                await self._ledgers.close(ledger)
+        except (ClientClosedError, AccessError):
+            raise
+        except BKError as error:
+            raise ServiceUnavailable(f"cannot store the receipt of a commit: {error}; repeat the call") from error
 
     async def store(self, label: Label) -> None:
         """Store a receipt for a transaction that has succeeded."""
         async with self.around(label):
             pass
 
-    async def _create(self) -> LedgerWriter:
+    async def _quorums(self, label: Label) -> tuple[int, int]:
+        """Return the write and ack quorum of the safest published ledger, or else the policy's, within the cluster."""
+        if label.ledgers:
+            safest = max(label.ledgers, key=lambda each: (each.ack_quorum, each.write_quorum))
+            return safest.write_quorum, safest.ack_quorum
+        context, wanted = self._client.context, self._ledgers.replication
+        bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
+        return min(wanted.write_quorum, bookies), min(wanted.ack_quorum, bookies)
+
+    async def _create(self, label: Label) -> LedgerWriter:
+        ledgers = self._ledgers.for_receipts(RECEIPT_KEY, *await self._quorums(label))
         now = await self._ledgers.clock.bounds()
         period = f"{self._directory}/{min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS}"
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             with suppress(RecordExists, LedgerExistError):
                 await self._register(period, ledger_id)
-                return await self._ledgers.create_marked(ledger_id)
+                return await ledgers.create_marked(ledger_id)
 
     async def _register(self, period: str, ledger_id: int) -> None:
         create = partial(self._tree.create, f"{period}/{ledger_id}", self._ledgers.mark.encode())

@@ -26,13 +26,15 @@ from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
 from ....streams.restoring.baseline import summarise
 from ....streams.restoring.roll_forward import absent_bookies, roll_forward
+from ....streams.segments.store import start_sequence_id
+from ....streams.stream import Stream
 from ....types import BookieId
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
 from ..simulation import Simulation
-from ..streams.base import PATH
+from ..streams.base import PATH, namespace_of
 from .rotating_backups import RotatingBackups
 from .streams import URI, StreamPrograms
 
@@ -101,6 +103,8 @@ class Restorer:
         sim.world.feature("restore")
         if self._rotating is not None:
             await sim.on(OPERATOR, self._repeat("the backup", self._rotating.check_restored_store))
+        if rolled is not None:
+            await sim.on(OPERATOR, self._check_numbering())
         if rng.random() < 0.5:
             for name in filter(self._cluster.is_serving, self._cluster.names):
                 self._nemesis.spawn(self._cluster.stop_bookie(name), f"stop {name}")
@@ -213,6 +217,19 @@ class Restorer:
             await self._rotating.check_empty_store()
         await self._repeat("the restore", attempt)
         assert store.on_change is not watch, "the restore has not written the instance id"
+
+    async def _check_numbering(self) -> None:
+        """Check that sequence ids grow across a restored roll, for a reader that comes before rolling forward."""
+        with suppress(BookKeeperError):
+            async with self._cluster.client(self._cluster.client_runtime(OPERATOR)) as bk:
+                namespace = namespace_of(self._sim, bk)
+                for name in [each async for each in namespace.list(recursive=True)]:
+                    segments = (await (await Stream.load(namespace.context, name)).segments.load()).segments
+                    if sum(not each.completed for each in segments) < 2:
+                        continue
+                    last, least = await namespace.last(name), start_sequence_id(segments, segments[-2].number) + 1
+                    if last.position.segment == segments[-1].number and last.sequence_id < least:
+                        raise Violation(f"after a restored roll, {name} ends at sequence id {last.sequence_id}")
 
     async def _roll_forward(self) -> None:
         """Repeat `metadata roll-forward` until it succeeds, and interrupt some attempts."""

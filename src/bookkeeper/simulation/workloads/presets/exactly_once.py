@@ -14,12 +14,14 @@ batch may be visible, and no staged run or unpublished ledger may remain.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 from ....errors import BookKeeperError, NotOwnerError
+from ....metadata.records.store import Table
 from ....metadata.tree import TransactionLimits
 from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.fingerprint import fingerprint_of
@@ -359,7 +361,9 @@ class SinkWorkload(Preset):
         found = {name: await self.contents(namespace, name) for name in STREAMS}
         self.check_queries(found)
         self.check_jobs(found["a"])
-        ledgers = [ledger async for ledger in namespace.client.list_ledgers()]
+        keys = self.sim.cluster.store.records(Table.TREE)
+        receipts = {int(match[1]) for key in keys if (match := re.search(r"/\.receipts/\d+/(\d+)$", key))}
+        ledgers = [ledger async for ledger in namespace.client.list_ledgers() if ledger not in receipts]
         assert sorted(ledgers) == sorted(self.checker.published), "unpublished ledgers were left behind"
         sinks = await namespace.context.tree.children(f"{PATH}/.sinks", fresh=True)
         for sink in () if sinks is None else sinks.names:
