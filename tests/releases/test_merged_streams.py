@@ -104,12 +104,12 @@ def test_the_previous_release_fails_clearly_and_destroys_nothing(released, tmp_p
         bookkeeper.sync.open_namespace("/streams", client=bk, create=True) as ns,
     ):
         with ns.open_writer("a", create=True, keyed=True, policy=WritePolicy(roll_records=1)) as writer:
-            for size in [1] * 4 + [1000] * large:
+            for size in [1] * 4 + [5000] * large:
                 writer.append_batch([KeyedRecord(bytes(size), b"k").encode()])
         before, pipes = records(ns), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen([sys.executable, "-c", CLIENT, cluster.uri], env=released, **pipes) as old:
             old.stdout.readline()
-            ns.set_policy(StreamPolicy(codec=Codec.KV1, merging=MergingPolicy(2000, 2)), "a")
+            ns.set_policy(StreamPolicy(codec=Codec.KV1, merging=MergingPolicy(10_000, 2)), "a")
             assert ns.compact("a").merged >= 3
             ledgers = set(bk.list_ledgers())
             outcomes = json.loads(old.communicate("\n", timeout=120)[0])

@@ -304,7 +304,7 @@ async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns
     await ns.set_policy(StreamPolicy(merging=MergingPolicy(400, 2, 0)))
     await write(ns, *"abcdefghij" * 30)
     before = await read(ns)
-    await ns.set_policy(StreamPolicy(merging=MergingPolicy(700, 2, 0)))
+    await ns.set_policy(StreamPolicy(merging=MergingPolicy(3000, 2, 0)))
     await ns.compact("a")
     assert 32 < len(await shape(ns)) < 100
     await ns.rename("a", "b")

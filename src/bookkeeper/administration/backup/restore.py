@@ -97,6 +97,8 @@ async def restore(
         else:
             progress(Progress(f"restoring namespace {path}"))
             await write_namespace(driver.tree, [line for line in lines if isinstance(line, TreeNode)], uri)
+    if await records.hold() is None:  # without it, bookies would delete every newer ledger
+        raise BackupError("another process has changed the store during the restore; run the command again")
     await driver.restores.set_instance_id(placeholder, header.instance_id)
     return kept
 
