@@ -1,4 +1,4 @@
-"""The generator stores what the product would have written."""
+"""The generator stores what the product would have written, apart from the labels that only a restore reads."""
 
 import asyncio
 from dataclasses import replace
@@ -8,6 +8,8 @@ import pytest
 from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import encode_batch
 from bookkeeper.streams.topics import Topics
+from bookkeeper.streams.formats import label
+from bookkeeper.streams.formats.entry import decode_entry
 
 from . import direct
 from .cluster import Cluster, State
@@ -26,19 +28,25 @@ def _comparable(segment):
     return replace(segment, ledger_id=0, completed_ms=segment.completed_ms // 1000)
 
 
+def _unlabelled(entry):
+    """Return an entry's codecs and records."""
+    records = [each for each in decode_entry(entry) if not (each.flags and each.payload.startswith(label.MAGIC))]
+    return records and (entry[3:5], records)
+
+
 async def stored(cluster, name):
     """Return each completed segment with its ledger's metadata and entries, without random values and ledger ids."""
     found = []
     for segment in (await cluster.ns.info(name)).segments:
         if segment.completed:
             async with await cluster.ns.context.ledgers.open(segment.stored_ledger_id) as reader:
-                entries = [bytes(entry.data) async for entry in reader.entries(0)]
+                entries = [*filter(None, [_unlabelled(bytes(entry.data)) async for entry in reader.entries(0)])]
             ledger = await cluster.ns.client.get_ledger_metadata(segment.stored_ledger_id)
             marks = {key: value[:-16] for key, value in ledger.custom_metadata.items()}
             shape = replace(
                 ledger, ledger_id=0, ctime=0, ensembles={0: sorted(ledger.ensembles[0])}, custom_metadata=marks
             )
-            found.append((_comparable(segment), shape, entries))
+            found.append((_comparable(segment), shape.close(len(entries) - 1, 0), entries))
     return found
 
 
