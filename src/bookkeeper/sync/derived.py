@@ -153,6 +153,7 @@ class AdminCalls(Operations):
     backup = blocking(AsyncAdmin.backup)
     plan_restore = blocking(AsyncAdmin.plan_restore)
     restore = blocking(AsyncAdmin.restore)
+    roll_forward = blocking(AsyncAdmin.roll_forward)
     plan_resume_gc = blocking(AsyncAdmin.plan_resume_gc)
     resume_gc = blocking(AsyncAdmin.resume_gc)
     diagnose = blocking(AsyncAdmin.diagnose)

@@ -50,6 +50,7 @@ from ..streams.operations import Columns
 from ..streams.publishing.collecting import LOST_AFTER
 from ..streams.publishing.marker import Marker
 from ..streams.reading.starts import StartAt
+from ..streams.restoring.report import RollForwardReport
 from ..streams.segments.orphans import GRACE_SECONDS
 from . import LedgerAdvWriter, LedgerReader, LedgerWriter, StagedSegment, Staging, StreamReader, StreamWriter
 from .iterator import BlockingIterator
@@ -418,9 +419,17 @@ class AdminCalls(Operations):
     def plan_restore(self, path: FilePath, *, timeout: float | None = None) -> RestorePlan:
         """Verify a backup file, and check that this metadata store can take it. Changes nothing."""
     def restore(
-        self, plan: RestorePlan, *, progress: ProgressCallback = ignore, timeout: float | None = None
+        self,
+        plan: RestorePlan,
+        *,
+        roll_forward: bool = True,
+        progress: ProgressCallback = ignore,
+        timeout: float | None = None,
     ) -> RestoreResult:
         """Load the backup of a plan from `plan_restore`, and suspend garbage collection."""
+    def roll_forward(self, *, force: bool = False, timeout: float | None = None) -> RollForwardReport | None:
+        """Put the segments that are newer than a restored backup back into their streams, unless a client already
+        has."""
     def plan_resume_gc(self, *, timeout: float | None = None) -> ResumeGcPlan | None:
         """Report what bookies would delete if garbage collection resumed. Return None if it is not suspended."""
     def resume_gc(self, plan: ResumeGcPlan, *, force: bool = False, timeout: float | None = None) -> None:

@@ -18,6 +18,7 @@ from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.entry import decode_entry
 from ..formats.kinds import is_content
+from ..formats.label import last_record
 from ..formats.segment import SegmentMetadata
 from .ledgers import MAX_TRAILING_CONTROLS
 from .store import SegmentStore, start_sequence_id
@@ -92,7 +93,7 @@ async def _ended(
         if end < 0:
             return None
         for entry_id in range(end, max(end - MAX_TRAILING_CONTROLS, 0) - 1, -1):
-            last = decode_entry((await ledger.read_entry(entry_id)).data, enveloped=segment.enveloped)[-1]
+            last = last_record(decode_entry((await ledger.read_entry(entry_id)).data, enveloped=segment.enveloped))
             if entry_id == end:
                 last_txid = last.txid
             if is_content(last.flags):
