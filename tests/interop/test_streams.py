@@ -194,7 +194,7 @@ async def test_envelopes_of_the_broker(
     """The broker mixes plain and LZ4 entries in a segment, and notes a Kafka codec in their flags."""
     envelopes = itertools.cycle(itertools.product(bookkeeper.Compression, (3, 4)))
     monkeypatch.setattr(
-        "bookkeeper.streams.writing.packing.encode_entry", lambda body, _: encode_entry(body, *next(envelopes))
+        "bookkeeper.streams.writing.packing.encode_entry", lambda body, _, *_codec: encode_entry(body, *next(envelopes))
     )
     writer = await writes.writer(log)
     seen = await plain(writer)
