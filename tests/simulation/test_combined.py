@@ -34,6 +34,13 @@ def test_nothing_is_lost(seed):
     assert passes(seed).features <= set(FEATURES)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(scaled(12, 300)))
+def test_a_lost_store_loses_no_record(seed):
+    options = Options("combined", restoring=True, compacting=seed % 3 > 0)
+    assert run_seed(seed, options).violation is None, f"replay: {replay_command(options)}{seed}"
+
+
 def test_every_fault_is_drawn():
     assert {kind for seed in range(300) for kind in configuration_of(seed).kinds} == set(KINDS) - set(LASTING)
 

@@ -121,8 +121,8 @@ async def test_a_fetch_obeys_its_sizes_and_waits_for_records(k, cached):
 
     assert await fetch(0) == [5, 5]
     assert await fetch(0, partition_bytes=1) == [1, 0]
-    assert await fetch(0, partition_bytes=2500) == [2, 2]
-    assert await fetch(0, partition_bytes=2500, max_bytes=3000) == [2, 0]
+    assert await fetch(0, partition_bytes=3000) == [2, 2]
+    assert await fetch(0, partition_bytes=3000, max_bytes=3000) == [2, 0]
     assert await fetch(0, max_bytes=1) == [1, 0]
     assert await fetch(5, max_wait_ms=100, min_bytes=1) == [0, 0]
     waiting = asyncio.ensure_future(fetch(5, max_wait_ms=20_000, min_bytes=1500))
@@ -203,12 +203,12 @@ async def test_retention_can_empty_a_partition_and_offsets_continue(k):
 @simulated(log_retention_check_interval_ms=1000)
 async def test_retention_by_size_keeps_at_least_that_much_and_spares_compacted_topics(k):
     await k.ns.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, max_age=1)))
-    await k.create("t", retention_bytes=5000, retention_ms=-1, segment_bytes=2000)
-    await k.create("compacted", cleanup_policy="compact", retention_ms=1, segment_bytes=2000)
+    await k.create("t", retention_bytes=50_000, retention_ms=-1, segment_bytes=20_000)
+    await k.create("compacted", cleanup_policy="compact", retention_ms=1, segment_bytes=20_000)
     await k.create("inherits")
     for number in range(20):
         for topic in ("t", "compacted", "inherits"):
-            await k.send(KafkaRecord(bytes(1000), b"%03d" % number), topic=topic)
+            await k.send(KafkaRecord(bytes(10_000), b"%03d" % number), topic=topic)
     await asyncio.sleep(5)
     assert 5 <= len(await k.values()) <= 8
     assert [len(await k.values(topic)) for topic in ("compacted", "inherits")] == [20, 0]
