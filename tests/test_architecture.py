@@ -203,7 +203,7 @@ def test_the_manual_lists_the_same_layers():
 def test_only_the_entry_points_of_streams_import_topics(modules):
     inside = [module for module in modules if module.top == "streams"]
     users = {module.name[2] for module in inside for _, name in module.imports if name[1:3] == ("streams", "topics")}
-    assert users == {"topics", "namespace", "tools"}
+    assert users == {"topics", "namespace", "restoring", "tools"}
 
 
 def test_the_broker_imports_only_topics_and_formats_from_streams(modules):
