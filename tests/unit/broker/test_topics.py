@@ -260,20 +260,20 @@ async def test_topics_show_the_replicas_that_were_declared(k):
 async def test_the_size_of_a_completed_segment_is_read_once(k, monkeypatch):
     async def size():
         described = await k.call("DescribeLogDirs", topics=None)
-        return described["results"][0]["topics"][0]["partitions"][0]["partition_size"] // 1000
+        return described["results"][0]["topics"][0]["partitions"][0]["partition_size"] // 10_000
 
     async def counted(ledgers, ledger_id, read=StreamLedgers.size):
         reads.append(ledger_id)
         return await read(ledgers, ledger_id)
 
-    await k.create(segment_ms=1000)
+    await k.create(segment_ms=10_000)
     for _ in range(5):
-        await k.send(bytes(1000))
+        await k.send(bytes(10_000))
         await asyncio.sleep(3)
     reads = []
     monkeypatch.setattr(StreamLedgers, "size", counted)
     assert ([await size(), await size()], len(reads)) == ([5, 5], 5)
-    await k.send(bytes(1000))
+    await k.send(bytes(10_000))
     await asyncio.sleep(3)
     assert (await size(), len(reads)) == (6, 6)
     await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 4}]}])

@@ -143,7 +143,7 @@ class CompactionChecker:
 
     def _check_restored(self, log: KeyedLog) -> None:
         """Check that every acknowledged record that was neither compacted nor truncated is back at its offset."""
-        rows, back = log.rows(), {}
+        rows, back = log.rows(), dict[int, KeyedRecord]()
         for each in log.stream.segments if log.stream in self._records.streams.values() else ():
             if each.truncation is not Truncation.TRUNCATED and self._metadata.current(each.stored_ledger_id or 0):
                 stored = self.contents.rows(each.stored_ledger_id, each.number, each.sequence_id)

@@ -196,8 +196,8 @@ class RecordChecker:
             settings = next(
                 (each.data for key, each in tree.items() if key[2:] == settings_path("/namespace", name)), b""
             )
-            if match := MAX_AGE.search(settings):  # of an empty stream, whose identity is unknown
-                stream.max_age = stream.max_age if listed[name] else float(match[1])
+            if age := MAX_AGE.search(settings):  # of an empty stream, whose identity is unknown
+                stream.max_age = stream.max_age if listed[name] else float(age[1])
             found[name] = stream
         return found
 
