@@ -266,7 +266,7 @@ async def test_the_size_of_a_completed_segment_is_read_once(k, monkeypatch):
         reads.append(ledger_id)
         return await read(ledgers, ledger_id)
 
-    await k.create(segment_ms=10_000)
+    await k.create(segment_ms=1000)
     for _ in range(5):
         await k.send(bytes(10_000))
         await asyncio.sleep(3)

@@ -300,11 +300,12 @@ async def test_a_stream_is_either_merged_or_offloaded(ns):
         await ns.context.offloads("a").add(Offloaded((await ns.info("a")).segments[1], 2, 1, 1, 1, "file:///b", 1, ""))
 
 
-async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns):
+async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns, monkeypatch):
+    monkeypatch.setattr("bookkeeper.streams.named_segments.NamedSegments.label", lambda *_: b"")  # keeps them tiny
     await ns.set_policy(StreamPolicy(merging=MergingPolicy(400, 2, 0)))
     await write(ns, *"abcdefghij" * 30)
     before = await read(ns)
-    await ns.set_policy(StreamPolicy(merging=MergingPolicy(3000, 2, 0)))
+    await ns.set_policy(StreamPolicy(merging=MergingPolicy(700, 2, 0)))
     await ns.compact("a")
     assert 32 < len(await shape(ns)) < 100
     await ns.rename("a", "b")
