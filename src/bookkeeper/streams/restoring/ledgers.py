@@ -14,7 +14,7 @@ from operator import or_
 
 from ...client.client import BookKeeper
 from ...client.reads.replicas import Copy, Replicas
-from ...client.wire.results import EXPLICIT_NEGATIVES, READ, result_code
+from ...client.wire.results import EXPLICIT_NEGATIVES, OK, READ, result_code
 from ...errors import (
     BKError,
     CorruptMetadata,
@@ -26,7 +26,7 @@ from ...errors import (
 )
 from ...metadata.api import Versioned
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.walking import concurrently
+from ...metadata.walking import concurrently, gather_bounded
 from ...protocol.digest import digest_for, master_key
 from ...protocol.messages import AddRequest, Flags, ReadRequest
 from ...quorum.distribution import Distribution
@@ -36,6 +36,8 @@ from ..formats.entry import decode_entry
 from ..formats.label import LedgerLabel
 from ..formats.stored import StoredRecords
 from .layout import as_bits, find_ensembles, lowest
+
+WRITTEN_AT_ONCE = 4
 
 MAX_ENTRIES = 1 << 31
 """A ledger with a higher entry id is no segment."""
@@ -191,8 +193,8 @@ class HeldLedger:
         ensembles, incomplete = find_ensembles(self.held, metadata.ensemble_at(0), metadata.write_quorum, end + 1)
         length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
         metadata, driver = replace(metadata, ensembles=ensembles).close(end, length), self._context.driver
+        incomplete |= await self._write_back(metadata)
         if incomplete:  # marked first too, in case this client dies; a worker drops the mark of a missing ledger
-            await self._write_back(metadata)
             await driver.underreplication.mark(self.id, sorted(incomplete))
         if self.stored is None:
             self.stored = await driver.ledgers.create(self.id, metadata)
@@ -211,19 +213,27 @@ class HeldLedger:
             "open its namespace with that password, or go on without it with `bookkeeper metadata roll-forward --force`"
         )
 
-    async def _write_back(self, metadata: LedgerMetadata) -> None:
-        """Complete the replicas of the unconfirmed entries, which may have only one. Repair covers a failure."""
+    async def _write_back(self, metadata: LedgerMetadata) -> set[BookieId]:
+        """Store the unconfirmed entries again, as recovery does: a listed replica may be the only one, or unsynced.
+        Return the bookies that failed."""
         write_set, key = Distribution(*metadata.quorums).write_set, master_key(metadata.password or b"")
-        for entry_id in range(self._confirmed + 1, metadata.last_entry_id + 1):
-            holders = [each for each, bits in self.held.items() if bits >> entry_id & 1]
-            if len(holders) >= metadata.ack_quorum or (copy := await self.read(entry_id)) is None:
-                continue
-            entry = self._digests[0].package(self.id, entry_id, copy.last_confirmed, copy.length, copy.payload)
-            request = AddRequest(self.id, entry_id, entry, key, int(Flags.RECOVERY_ADD | Flags.HIGH_PRIORITY))
-            for bookie in map(metadata.ensemble_at(entry_id).__getitem__, write_set(entry_id)):
-                if bookie not in holders and bookie in self._source.bookies:
-                    with suppress(BKError):
-                        await self._context.bookies.request(bookie, request)
+        failed: set[BookieId] = set()
+
+        async def add(bookie: BookieId, request: AddRequest) -> None:
+            if bookie in self._source.bookies and bookie not in failed:
+                with suppress(BKError):
+                    if result_code((await self._context.bookies.request(bookie, request)).status, READ) == OK:
+                        return
+            failed.add(bookie)
+
+        async def write(entry_id: int) -> None:
+            if (copy := await self.read(entry_id)) is not None:
+                entry = self._digests[0].package(self.id, entry_id, copy.last_confirmed, copy.length, copy.payload)
+                request = AddRequest(self.id, entry_id, entry, key, int(Flags.RECOVERY_ADD | Flags.HIGH_PRIORITY))
+                await concurrently(add(metadata.ensemble_at(entry_id)[index], request) for index in write_set(entry_id))
+
+        await gather_bounded(write, range(self._confirmed + 1, metadata.last_entry_id + 1), WRITTEN_AT_ONCE)
+        return failed
 
 
 class UnknownPassword(StreamStateError):

@@ -18,7 +18,7 @@ from ....administration.backup.restore import restore
 from ....errors import BookKeeperError, NoSuchRecord, RecordChanged
 from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
 from ....metadata.formats.ledger import parse
-from ....metadata.ledger_metadata import LedgerMetadata
+from ....metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
 from ....metadata.memory import MemoryDriver
 from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Table, Transaction
@@ -194,7 +194,16 @@ class Restorer:
 
         def follow(topic: Table, key: str, record: Record | None) -> None:
             assert checkers is not None
+            on_closed = self._sim.metadata.on_closed
+            if (
+                topic is Table.LEDGERS
+                and record
+                and STREAM_MARK.encode() in record.data
+                and key in store.records(Table.MARKS)
+            ):
+                self._sim.metadata.on_closed = None  # rolling forward keeps even a last replica, for repair
             checkers(topic, key, record)
+            self._sim.metadata.on_closed = on_closed
             if key.endswith("/roll-forward/state") and record is not None and b'"done":true' in record.data:
                 store.on_change = checkers
                 self._rolled_forward(lines, deleted)
