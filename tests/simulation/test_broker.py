@@ -9,7 +9,7 @@ from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.partitions import appender
 from bookkeeper.broker.partitions.partition import Partition
-from bookkeeper.simulation.runner import check_seed
+from bookkeeper.simulation.runner import check_seed, run_seed
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
 from bookkeeper.streams.formats.producers import ProducerState
@@ -76,5 +76,5 @@ def test_batches_behind_a_failed_one_are_retried_and_the_workload_detects_if_not
     monkeypatch.setattr(Partition, "_open_writer", open_at_the_second_attempt)
     assert all(check_seed(seed, OPTIONS).counts["produce retries"] for seed in range(10))
     monkeypatch.setattr(retries, "RETRIABLE", set())
-    with pytest.raises(AssertionError, match="OUT_OF_ORDER_SEQUENCE_NUMBER"):
-        [check_seed(seed, OPTIONS) for seed in range(10)]
+    violations = (run_seed(seed, OPTIONS).violation or "" for seed in range(20))  # some runs only stall
+    assert any("OUT_OF_ORDER_SEQUENCE_NUMBER" in each for each in violations)

@@ -250,7 +250,8 @@ class Restorer:
                     absent = await absent_bookies(driver, RestoreRecords(driver, await driver.admin.instance_id()))
                     gone = [each for each in map(cluster.bookie_id, self._nemesis.damaged) if each in absent]
                     async with asyncio.timeout(self._rng.random() * 0.5 if self._rng.random() < 0.5 else None):
-                        return await roll_forward(bk, without=gone or None)
+                        # Its own task, since a failed task group would turn the timeout into a cancellation.
+                        return await asyncio.ensure_future(roll_forward(bk, without=gone or None))
             except BookKeeperError as error:
                 self._sim.world.note(OPERATOR, f"cannot roll forward: {error}")
             except TimeoutError:
