@@ -190,7 +190,8 @@ class HeldLedger:
             metadata = label.metadata(await self._password())
         if end not in self._lengths:
             await self.read(end)
-        ensembles, incomplete = find_ensembles(self.held, metadata.ensemble_at(0), metadata.write_quorum, end + 1)
+        first = metadata.ensemble_at(0)
+        ensembles, incomplete = find_ensembles(self._spread(first), first, metadata.write_quorum, end + 1)
         length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
         metadata, driver = replace(metadata, ensembles=ensembles).close(end, length), self._context.driver
         incomplete |= await self._write_back(metadata)
@@ -202,6 +203,12 @@ class HeldLedger:
             self.stored = await driver.ledgers.write(self.id, metadata, self.stored.version)
         if incomplete:
             await driver.underreplication.mark(self.id, sorted(incomplete))
+
+    def _spread(self, ensemble: Sequence[BookieId]) -> dict[BookieId, int]:
+        """Order the holders so that one of each machine comes first, which decides among surplus replicas."""
+        machine_of = self._context.placement.machines.of
+        chosen = {machine_of(each): each for each in sorted(self.held, key=ensemble.__contains__)}
+        return {each: self.held[each] for each in chosen.values()} | self.held
 
     async def _password(self) -> bytes:
         """Fence the ledger durably, and return the password with which the bookies accept that."""
