@@ -237,7 +237,7 @@ async def test_messages_with_many_elements_are_decoded_and_encoded_incrementally
     runs = []
     for module in ("connection", "messages"):
         monkeypatch.setattr(
-            f"bookkeeper.broker.{module}.run_paced", lambda steps: runs.append(steps) or pacing.run_paced(steps)
+            f"bookkeeper.broker.network.{module}.run_paced", lambda steps: runs.append(steps) or pacing.run_paced(steps)
         )
     await k.create()
     wanted = [{"topic": "t", "partitions": [{"partition": index} for index in range(ELEMENTS_AT_ONCE)]}]
