@@ -149,8 +149,9 @@ class LedgerCollector:
             candidates = []
         else:
             await asyncio.sleep(self._age_guard)
+        candidates = [*filterfalse(self._keeps, candidates)]  # one released later waits, because its fence is not saved
         if self._save_fences is not None:  # also without candidates, to repeat a failed write
-            await self._save_fences([*filterfalse(self._keeps, candidates)])
+            await self._save_fences(candidates)
         for start in range(0, len(candidates), DELETE_AT_ONCE):
             if self.free_logs is not None and start and start % FREE_AFTER == 0:
                 await self.free_logs()

@@ -231,3 +231,21 @@ async def test_ledgers_without_metadata_are_deleted_even_if_lock_checks_fail(tmp
         runtime.ahead = 2.0
         await collector.collect()
         assert storage.ledgers() == [1]
+
+
+async def test_a_ledger_released_during_a_pass_is_not_deleted_before_its_fence_is_saved(tmp_path):
+    kept, saved = {1}, []
+
+    async def save(ledger_ids):
+        saved.extend(ledger_ids)
+        kept.clear()
+
+    async with opened(tmp_path) as storage:
+        storage.set_master_key(1, KEY)
+        config = configuration(tmp_path, zkTimeout=1)
+        collector = LedgerCollector(
+            RealRuntime(), config, FakeStore(), None, ME, storage, keeps=kept.__contains__, save_fences=save
+        )
+        for expected in (([], [1]), ([1], [])):
+            await collector.collect()
+            assert (saved, storage.ledger_ids()) == expected
