@@ -22,6 +22,8 @@ from ...errors import (
     ServiceUnavailable,
 )
 from ...metadata.api import MetadataDriver
+from ...metadata.bookie_records import cluster_directory
+from ...metadata.format_level import read_format_level
 from ...metadata.formats import ledger as ledger_format
 from ...metadata.formats.backup import (
     BackupWriter,
@@ -93,6 +95,7 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
         autorecovery=await driver.underreplication.is_enabled(),
         recovery_delay=delay,
         bookie_mapping=await _bookie_mapping(driver),
+        format_level=await read_format_level(driver.tree, await cluster_directory(driver)),
         next_id=await driver.restores.next_id(),
     )
 

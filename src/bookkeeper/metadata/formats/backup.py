@@ -59,6 +59,7 @@ class Cluster(_Line):
     recovery_delay: int | None
     bookie_mapping: dict[str, dict[str, Any]] = {}
     """The groups and racks of bookies. Earlier releases ignore it."""
+    format_level: int = 0
 
 
 class Ledger(_Line):
