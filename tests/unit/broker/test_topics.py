@@ -125,7 +125,7 @@ async def test_the_controller_finishes_an_interrupted_creation_and_deletion(k):
     assert await k.send(b"a", partition=2) == 0
     await interrupt(lambda topics: topics.delete("t"), "deleting")
     assert "being deleted" in (await k.create())["error_message"]
-    await asyncio.sleep(15)
+    await asyncio.sleep(25)  # the controller must see the state at both ends of a round of 10 s
     assert (await k.topics.stored(), [name async for name in k.ns.list(recursive=True)]) == ({}, [])
 
 

@@ -12,7 +12,7 @@ from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
 from .rig import simulated
 
 HANDLER = """
-from bookkeeper.broker import wire
+from bookkeeper.broker.encoding import wire
 
 def handle(body: wire.ProduceRequest, other: wire.ProduseRequest) -> int:
     print(body["topic_data"][0]["partition_data"][0]["indx"])
