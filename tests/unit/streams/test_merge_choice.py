@@ -71,6 +71,7 @@ def rows_of(segment):
 
 
 @pytest.mark.parametrize(("payload", "batches_per_round"), [(10, 32), (100, 37), (1000, 5000)])
+@pytest.mark.slow
 def test_100000_small_batches_stay_below_200_segments_and_3_bytes_copied_per_byte(payload, batches_per_round):
     model, rng, most = Model(payload=payload), random.Random(1), 0
     for batch in range(1, 100_001):
