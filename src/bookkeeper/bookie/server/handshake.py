@@ -173,17 +173,20 @@ class Handshake(HandshakeStream):
 
     async def _wants_tls(self) -> bool:
         """Return whether the client asks for TLS, after saving an AUTH that has overtaken its START_TLS."""
-        if self._shared.security.tls is not None and await self._next_is(m.AuthRequest):
+        security, first = self._shared.security, await self._small_request()
+        plugin = security.provider.plugin_name if security.tls and security.provider else None
+        if isinstance(first, m.AuthRequest) and first.plugin == plugin:
             self._early = await self._request()
             try:
                 async with asyncio.timeout(OVERTAKEN_SECONDS):
                     await self.peek(1)
             except TimeoutError:
                 return False
-        return await self._next_is(m.StartTlsRequest)
+        return isinstance(await self._small_request(), m.StartTlsRequest)
 
-    async def _next_is(self, kind: type) -> bool:
-        return await self.next_size() <= MAX_FRAME_BYTES and isinstance((await self._preview()).request, kind)
+    async def _small_request(self) -> object:
+        """Return the next request without consuming it, or None if it is too large for a handshake."""
+        return (await self._preview()).request if await self.next_size() <= MAX_FRAME_BYTES else None
 
     async def _upgrade(self, start: Call[m.StartTlsRequest]) -> None:
         tls = self._shared.security.tls
