@@ -24,6 +24,7 @@ LAYERS: dict[str, int] = {
     "properties": 0,
     "record_format": 0,
     "runtime": 0,
+    "tls_files": 0,
     "units": 0,
     "version": 0,
     "protocol": 1,

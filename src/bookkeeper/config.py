@@ -24,11 +24,13 @@ from pydantic import (
     ValidationError,
     ValidatorFunctionWrapHandler,
     WrapValidator,
+    model_validator,
 )
 
 from .errors import ConfigurationError
 from .promises import as_written
 from .properties import Definition, Properties, read_text
+from .tls_files import implied_settings
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +45,7 @@ BOOKIE_KEYS = (
 ENVIRONMENT_PREFIXES = ("PULSAR_PREFIX_", "BK_")
 
 _SECURITY_KEY = re.compile(
-    "tls|sasl|auth|acl|security|keystore|truststore|token|password|permitted|^etcd", re.IGNORECASE
+    "tls|sasl|auth|acl|security|keystore|truststore|token|password|permitted|^etcd|^certs|^profile", re.IGNORECASE
 )
 """An empty variable resets other settings to their defaults, but leaves these as the file has them."""
 
@@ -329,6 +331,12 @@ class StoreSettings(Settings):
     """Metadata format of new ledgers, 1 to 3; -1 is the latest."""
 
     # TLS and SASL
+    certsDir: str | None = None
+    """Directory with `ca.crt`, `tls.crt` and `tls.key`. Makes mutual TLS with these files, and reloading, the default
+    for bookies, the metadata store and HTTP. Not a Java key."""
+    profileFile: str | None = None
+    """A profile, whose key and certificates replace those of `certsDir`. Loading it as the settings file sets this. Not
+    a Java key."""
     tlsProviderFactoryClass: str | None = None
     """`org.apache.bookkeeper.tls.TLSContextFactory` enables TLS. A client with it never uses plaintext."""
     tlsClientAuthentication: bool = False
@@ -355,6 +363,13 @@ class StoreSettings(Settings):
     """Allowed TLS versions. Default: `TLSv1.2,TLSv1.3`."""
     saslJaasConfigFile: str | None = None
     """Path of the JAAS file. Default: `-Djava.security.auth.login.config` in `BOOKIE_EXTRA_OPTS`. Not a Java key."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_tls_files(cls, given: Any) -> Any:
+        if not isinstance(given, dict):
+            return given
+        return given | {key: value for key, value in implied_settings(given).items() if given.get(key) is None}
 
 
 class ServerConfiguration(StoreSettings):

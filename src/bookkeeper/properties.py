@@ -15,6 +15,7 @@ from pathlib import Path
 from stat import S_ISDIR
 
 from .errors import ConfigurationError
+from .tls_files import PROFILE_HEADER
 
 MAX_BYTES = 1 << 20
 MAX_INCLUDES = 64
@@ -32,6 +33,7 @@ _BLANKS = "".join(map(chr, range(33)))
 _NEWLINE = re.compile(r"\r\n|\r|\n")
 _BINARY = re.compile(r"[\x00-\x08\x0e-\x19]")
 _ASSIGNMENT = re.compile(r"(?P<key>(?:\\.|[^\s\\=:])*)\s*[=:]?\s*(?P<value>.*)", re.ASCII)
+_PEM_LINE = re.compile(r"[A-Za-z0-9+/]*=*|-----END .*")
 _ESCAPE = re.compile(r"\\(u.{0,4}|.)")
 _ESCAPED = {"t": "\t", "n": "\n", "r": "\r", "f": "\f", "b": "\b"} | {char: char for char in "\\:=#!'\""}
 _VARIABLE = re.compile(r"\$\{([^}]*)\}")
@@ -91,7 +93,13 @@ class Properties:
 
     def parse(self, text: str, path: Path | None = None) -> Properties:
         """Add the definitions in `text`. Includes are followed only if the file's `path` is known."""
+        if path and PROFILE_HEADER in text:
+            self.definitions.setdefault("profileFile", []).append(Definition(str(path.absolute()), str(path)))
+        in_pem = False  # the lines of a private key must not be logged as unknown settings
         for origin, line in _logical_lines(text, f"{path}, " if path else ""):
+            if in_pem := line.startswith("-----BEGIN ") or (in_pem and bool(_PEM_LINE.fullmatch(line))):
+                in_pem = not line.startswith("-----END ")
+                continue
             found = _ASSIGNMENT.fullmatch(line)
             assert found is not None
             key, written = _unescape(found["key"], origin), found["value"]

@@ -15,6 +15,7 @@ YEAR_MS = 366 * 24 * 3600 * 1000
 MACHINES = ("w", "r", *BOOKIES)
 
 READERS = {
+    "node/certificates.py": "when to renew its own certificate; TLS needs clocks that agree within a day",
     "http_api/metrics/cluster.py": "the ages of the oldest repair mark and the newest backup, for alerts",
     "bookie/host/disk_report.py": "the time of a disk report, for display",
     "bookie/repair/substitution.py": "the age of a running peer's report that it waits; one that waits is not running",

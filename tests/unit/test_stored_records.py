@@ -16,7 +16,7 @@ from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
 from bookkeeper.broker.cluster.membership import ProducerIds
-from bookkeeper.metadata import backup_status, format_level, lost_entries, orphan_counts, rebalance_status
+from bookkeeper.metadata import backup_status, ca_status, format_level, lost_entries, orphan_counts, rebalance_status
 from bookkeeper.metadata.bookie_records import BookieRecords, DiskReport, MachineRecord, Witness, cluster_directory
 from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
@@ -381,3 +381,10 @@ def test_segment_label():
     )
     extended = payload[:3] + zlib.compress(text.replace(b'"life"', b'"new":1,"life"').replace(b'"v"', b'"new":1,"v"'))
     assert label.decode_label(SimpleNamespace(flags=1, payload=extended), 7) == own
+
+
+async def test_ca_status(driver):
+    await ca_status.publish_ca_status(driver, "host1", ca_status.CaStatus("f0", False))
+    await ca_status.request_exclusive(driver, "f0")
+    assert await stored(driver, "ca/host1") == b'{"v": 1, "ca": "f0", "exclusive": false}'
+    assert await stored(driver, "ca-exclusive") == b"f0"

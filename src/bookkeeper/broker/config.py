@@ -16,6 +16,7 @@ from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
 from ..settings.security import BROKER_PREFIX, intended_key
 from ..streams.topics.catalog import MAX_REPLICAS
+from ..tls_files import TlsFiles
 from .principals import MappingRules
 
 log = logging.getLogger(__name__)
@@ -172,10 +173,11 @@ class BrokerConfiguration(BaseModel):
     `RULE:^CN=([^,]+).*$/$1/L,DEFAULT` keeps the common name. If none matches, the connection is closed."""
 
     @classmethod
-    def from_mapping(cls, values: Mapping[str, Any]) -> Self:
+    def from_mapping(cls, values: Mapping[str, Any], *, certs_dir: str | None = None) -> Self:
         """Build the broker's settings from Kafka-style keys such as `num.partitions`. Raises `ConfigurationError`.
 
-        An unknown key causes a warning, or an error if it concerns security.
+        An unknown key causes a warning, or an error if it concerns security. `certs_dir` supplies the default key store
+        and trust store of TLS listeners.
         """
         known = [name.replace("_", ".") for name in cls.model_fields]
         for key in values.keys() - {*known, "ssl.keystore.type", "ssl.truststore.type"}:  # the type is detected
@@ -188,9 +190,17 @@ class BrokerConfiguration(BaseModel):
         except ValidationError as error:
             problems = "; ".join(f"{issue['loc'][0]}: {issue['msg']}" for issue in error.errors())
             raise ConfigurationError(f"invalid broker settings: {problems}") from None
+        if certs_dir and any(listener.tls for listener in config.bound()):
+            config = config._with_files(TlsFiles.in_directory(certs_dir))
         config._check()
         config._check_authorizer()
         return config
+
+    def _with_files(self, files: TlsFiles) -> Self:
+        update = {"ssl_truststore_location": self.ssl_truststore_location or files.ca}
+        if not self.ssl_keystore_location:
+            update |= {"ssl_keystore_location": files.key, "ssl_certificate_location": files.certificate}
+        return self.model_copy(update=update)
 
     def _check(self) -> None:
         bound = self.bound()
@@ -267,5 +277,5 @@ class BrokerConfiguration(BaseModel):
             ciphers=self.ssl_cipher_suites,
             require_client_certificate=self.ssl_client_auth == "required",
             request_client_certificate=self.ssl_client_auth == "requested",
-            refresh_seconds=10,
+            refresh_seconds=1,
         )

@@ -52,7 +52,7 @@ def broker(
     log_to_stderr(log_level, log_format)
     log_ignored_security(where.cluster.sources.ignored_security())
     with failing_on(ConfigurationError):
-        config = _settings(properties, override or [], port)
+        config = _settings(properties, override or [], port, where.cluster.settings().certsDir)
 
     async def serve(namespace: Namespace, runtime: Runtime) -> None:
         from ..broker import Broker
@@ -78,7 +78,7 @@ def broker(
     where.run(serve, create=True)
 
 
-def _settings(path: Path | None, overrides: list[str], port: int | None) -> BrokerConfiguration:
+def _settings(path: Path | None, overrides: list[str], port: int | None, certs_dir: str | None) -> BrokerConfiguration:
     from ..broker import BrokerConfiguration
 
     values = Properties(os.environ).parse(read_text(path), path).values() if path else {}
@@ -91,4 +91,4 @@ def _settings(path: Path | None, overrides: list[str], port: int | None) -> Brok
         if values.get("listeners"):
             raise ConfigurationError("pass either --port or the setting listeners")
         values["listeners"] = f"PLAINTEXT://127.0.0.1:{port}"
-    return BrokerConfiguration.from_mapping(values)
+    return BrokerConfiguration.from_mapping(values, certs_dir=certs_dir)

@@ -1,11 +1,9 @@
-"""A certificate authority for local clusters, tests and benchmarks. Its key exists only in memory."""
+"""Creates CAs and certificates, and the TLS files of local clusters, tests and benchmarks."""
 
 from __future__ import annotations
 
 import ipaddress
-import os
 import secrets
-import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,9 +11,10 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes, PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from .secret_files import write_secret
 from .stores import Identity
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -23,46 +22,72 @@ DEFAULT_DAYS = 3650
 
 
 class Authority:
-    """A new self-signed CA. `certificate` is its PEM certificate."""
+    """A new self-signed CA whose key exists only in memory. `certificate` is its PEM certificate."""
 
     def __init__(self, name: str = "BookKeeper local CA") -> None:
-        self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name} {secrets.token_hex(4)}")])
-        builder = self._builder(self._name, self._key, DEFAULT_DAYS, ca=True)
-        self.certificate = builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+        self._identity = new_ca(name, DEFAULT_DAYS)
+        self.certificate = self._identity.chain
 
     def issue(
         self, name: str, *, hosts: Sequence[str] = LOOPBACK, role: str | None = None, days: float = DEFAULT_DAYS
     ) -> Identity:
         """A key and certificate for use as server and client, which expires `days` from now."""
-        key = ec.generate_private_key(ec.SECP256R1())
-        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"0:{role}")] if role else []
-        builder = self._builder(x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, name)]), key, days, ca=False)
-        usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-        builder = builder.add_extension(usage, critical=False)
-        if hosts:
-            builder = builder.add_extension(x509.SubjectAlternativeName(map(_general_name, hosts)), critical=False)
-        return Identity(key, [builder.sign(self._key, hashes.SHA256())])
+        return issue(self._identity, name, hosts=hosts, role=role, days=days)
 
-    def _builder(
-        self, subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, *, ca: bool
-    ) -> x509.CertificateBuilder:
-        now = datetime.now(UTC)
-        unused = "content_commitment key_encipherment data_encipherment key_agreement encipher_only decipher_only"
-        usage = x509.KeyUsage(True, key_cert_sign=ca, crl_sign=ca, **dict.fromkeys(unused.split(), False))
-        return (
-            x509.CertificateBuilder()
-            .issuer_name(self._name)
-            .subject_name(subject)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(now + timedelta(days=min(days, 0) - 1))
-            .not_valid_after(now + timedelta(days=days))
-            .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
-            .add_extension(usage, critical=True)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
-        )
+
+def new_ca(name: str, days: float) -> Identity:
+    """Create a self-signed CA. A random suffix makes its name unique."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name} {secrets.token_hex(4)}")])
+    return Identity(key, [_sign(_builder(subject, key.public_key(), days, ca=True), subject, key)])
+
+
+def certify_ca(ca: Identity, other: x509.Certificate, days: float) -> x509.Certificate:
+    """Cross-sign the name and key of another CA."""
+    return _sign(_builder(other.subject, other.public_key(), days, ca=True), ca.certificates[0].subject, ca.private_key)
+
+
+def issue(
+    ca: Identity, name: str, *, hosts: Sequence[str], role: str | None, days: float, server: bool = True
+) -> Identity:
+    """Create a key and a certificate for a client, which with `server` can also serve."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"0:{role}")] if role else []
+    subject = x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH])
+    builder = _builder(subject, key.public_key(), days, ca=False).add_extension(usage, critical=False)
+    if hosts:
+        builder = builder.add_extension(x509.SubjectAlternativeName(map(_general_name, hosts)), critical=False)
+    return Identity(key, [_sign(builder, ca.certificates[0].subject, ca.private_key)])
+
+
+def _builder(subject: x509.Name, key: CertificatePublicKeyTypes, days: float, *, ca: bool) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    unused = "content_commitment key_encipherment data_encipherment key_agreement encipher_only decipher_only"
+    usage = x509.KeyUsage(True, key_cert_sign=ca, crl_sign=ca, **dict.fromkeys(unused.split(), False))
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now + timedelta(days=min(days, 0) - 1))
+        .not_valid_after(now + timedelta(days=days))
+        .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )
+
+
+def _sign(builder: x509.CertificateBuilder, issuer: x509.Name, key: PrivateKeyTypes) -> x509.Certificate:
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    return builder.issuer_name(issuer).add_extension(identifier, critical=False).sign(key, hashes.SHA256())
+
+
+def names_host(certificate: x509.Certificate, host: str) -> bool:
+    """Return whether a host name or IP address is among the certificate's subject alternative names."""
+    lists = (each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName))
+    return any(_general_name(host.strip("[]")) in list(names) for names in lists)
 
 
 def _general_name(host: str) -> x509.GeneralName:
@@ -74,9 +99,7 @@ def _general_name(host: str) -> x509.GeneralName:
 
 def write_private(path: Path, data: bytes) -> str:
     """Atomically write a file that only its owner can read; return its path."""
-    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
-        file.write(data)
-    os.replace(file.name, path)
+    write_secret(path, data)
     return str(path)
 
 

@@ -1,6 +1,12 @@
-"""Secrets from files. Errors name the file, never its content."""
+"""Secrets in files. Errors name the file, never its content."""
 
 from __future__ import annotations
+
+import os
+import shlex
+import stat
+import tempfile
+from pathlib import Path
 
 from ..errors import ConfigurationError
 
@@ -38,3 +44,39 @@ def read_secret(path: str) -> str:
 def secret(value: str | None, path: str | None) -> str | None:
     """A secret that is given directly or in a file. The file wins."""
     return read_secret(path) if path else value
+
+
+def write_secret(path: Path, data: bytes, *, replace: bool = True) -> None:
+    """Write a file that only its owner can read, atomically and durably.
+
+    Raises `OSError`, and without `replace` `FileExistsError`.
+    """
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(descriptor)
+        (os.replace if replace else os.link)(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def require_private(path: str | Path, what: str) -> None:
+    """Raise `ConfigurationError` if other users have access to a file.
+
+    One that root owns may be readable by its group, which is how systemd and Kubernetes pass secrets to a service.
+    """
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        raise ConfigurationError(f"cannot read the {what} {path}: {error.strerror}") from None
+    if status.st_mode & (stat.S_IRWXO | (stat.S_IWGRP if status.st_uid == 0 else stat.S_IRWXG)):
+        raise ConfigurationError(
+            f"the {what} {path} is a secret, but other users can access it: run `chmod 600 {shlex.quote(str(path))}`"
+        )

@@ -10,12 +10,12 @@ from typing import Any, cast
 
 from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
+from ..tls_files import TLS_FACTORY
 from .providers import BookieAuthProvider, ClientAuthProvider, RoleProvider, SaslBookieProvider, SaslClientProvider
 from .tls import TlsContext, TlsOptions
 
 log = logging.getLogger(__name__)
 
-TLS_FACTORY = "org.apache.bookkeeper.tls.TLSContextFactory"
 BOOKIE_PROVIDERS = {
     "org.apache.bookkeeper.sasl.SASLBookieAuthProviderFactory": SaslBookieProvider,
     "org.apache.bookkeeper.tls.BookieAuthZFactory": RoleProvider,

@@ -43,7 +43,7 @@ class Identity:
     @property
     def chain(self) -> bytes:
         """The certificates as PEM."""
-        return _pem(self.certificates)
+        return as_pem(self.certificates)
 
     @property
     def expires(self) -> datetime:
@@ -80,7 +80,7 @@ def _scratch_file() -> Iterator[tuple[IO[bytes], str]]:
             yield file, file.name
 
 
-def _pem(certificates: Iterable[x509.Certificate]) -> bytes:
+def as_pem(certificates: Iterable[x509.Certificate]) -> bytes:
     return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
@@ -113,11 +113,11 @@ def _chain_of(certificates: list[x509.Certificate]) -> list[x509.Certificate]:
         named = [each for each in certificates if each.subject == chain[-1].issuer and each not in chain]
         if not named:
             break
-        chain.append(max(named, key=lambda each: (_signed(chain[-1], each), each.not_valid_after_utc)))
+        chain.append(max(named, key=lambda each: (is_signed_by(chain[-1], each), each.not_valid_after_utc)))
     return chain
 
 
-def _signed(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+def is_signed_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -175,4 +175,4 @@ def load_trusted(path: str, password: str | None) -> bytes:
             found = _pkcs12(data, password)[1]
         if not found:
             raise ValueError("it contains no certificate")
-    return _pem(found)
+    return as_pem(found)

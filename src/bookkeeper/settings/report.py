@@ -26,6 +26,7 @@ from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..promises import WITHOUT_EFFECT, as_written
 from ..runtime import Runtime
 from ..security.settings import BookieSecurity
+from ..tls_files import implied_settings
 from ..types import BookieId
 from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
 from .descriptions import descriptions
@@ -131,13 +132,15 @@ def _check_keys(sources: SettingsSources, report: Report) -> None:
 
 
 def _values(sources: SettingsSources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:
-    values = {}
+    values, implied = {}, implied_settings(sources.values)
     for key, value in sorted((config.client_settings().model_dump() | config.model_dump()).items()):
         given = "journalDirectory" if key == "journalDirectories" and not sources.values.get(key) else key
         if sources.values.get(given):
             source = sources.properties.origin(given)
         elif key == "metadataServiceUri" and value:
             source = "BOOKKEEPER_URI"
+        elif key in implied:
+            source = "profileFile" if config.profileFile else "certsDir"
         elif defaults or key in ALWAYS_SHOWN:
             source = "default"
         else:

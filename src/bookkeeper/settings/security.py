@@ -30,7 +30,7 @@ MAX_MESSAGES, MAX_MESSAGE_CHARS = 10, 240
 
 _SECURITY_WORD = re.compile(
     r"\b(m?tls|ssl|sasl|jaas|kerberos|auth[nz]?|auth(enticat|ori[sz])\w+|acls?|security|(key|trust) ?store|token"
-    r"|password|permitted|principal|cert|certificate|super users|etcd (ca|key|user))\b"
+    r"|password|permitted|principal|certs?|certificate|super users|etcd (ca|key|user))\b"
 )
 _SECURED_LISTENER = re.compile(r"(SSL|SASL)\w*://", re.IGNORECASE)
 

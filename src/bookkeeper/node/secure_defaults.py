@@ -1,0 +1,41 @@
+"""The default settings of a node that issues its own certificates: TLS and credentials on every port. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from ..errors import ConfigurationError
+from ..tls_files import TlsFiles
+from ..types import is_loopback
+
+LISTENERS = "SASL_SSL://:9092"
+
+_ON_ALL_INTERFACES = re.compile(r"(?<=://)(0\.0\.0\.0|\[::\]|)(?=:[0-9])")
+
+
+def secure_settings(certificates: Path, address: str, given: Mapping[str, str], *, broker: bool) -> dict[str, str]:
+    """Return the user's settings on top of the secure defaults. Raises `ConfigurationError`."""
+    given = {key: value for key, value in given.items() if value}  # an unset variable must not turn a default off
+    defaults = {"certsDir": str(certificates)}
+    for key in ("certsDir", "profileFile"):
+        if key in given and given[key] != defaults.get(key):
+            raise ConfigurationError(
+                f"a node with a join file issues its own certificates, but its settings have {key}: remove that, or "
+                "unset BOOKIE_CONF if it names a profile"
+            )
+    if broker:
+        listeners, host = given.get("broker.listeners", LISTENERS), address.strip("[]")
+        defaults |= {
+            "broker.listeners": listeners,
+            "broker.advertised.listeners": _ON_ALL_INTERFACES.sub(f"[{host}]" if ":" in host else host, listeners),
+            "broker.ssl.keystore.location": TlsFiles.in_directory(certificates).key,
+            "broker.authorizer.class.name": "StandardAuthorizer",
+        }
+        if (metrics := given.get("broker.metrics.address")) and not is_loopback(metrics.rpartition(":")[0].strip("[]")):
+            raise ConfigurationError(
+                "broker.metrics.address has neither TLS nor credentials: remove it, and collect the broker's metrics "
+                "from --status-address"
+            )
+    return defaults | given

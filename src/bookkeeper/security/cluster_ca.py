@@ -1,0 +1,117 @@
+"""The certificate authority of a cluster whose nodes issue their own certificates. Its key is only in the join files.
+
+A CA certifies its successor's key with a *bridge*, which certificates of the successor carry in their chain. So whoever
+trusts only the old CA, such as a running etcd or a Kafka client, accepts them, and machines can switch in any order.
+Nothing leads the other way: a process that trusts only the new CA refuses all that the old key has signed.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+
+from ..errors import ConfigurationError
+from ..tls_files import TlsFiles
+from .certificates import LOOPBACK, certify_ca, issue, new_ca
+from .secret_files import write_secret
+from .stores import Identity, is_signed_by
+
+CA_DAYS = 30 * 365
+NODE_DAYS = 90
+
+NODE_NAME = "bookkeeper-node"
+"""The common name of every node's certificate, and of no client's. etcd's peer port accepts only this name."""
+
+MAX_BRIDGES = 4
+"""The number of replacements that a Kafka profile survives. Java limits the length of a chain."""
+
+
+def fingerprint(certificate: x509.Certificate) -> str:
+    return certificate.fingerprint(hashes.SHA256()).hex()[:32]
+
+
+@dataclass(frozen=True)
+class ClusterCa:
+    """Issues the certificates of a cluster's nodes and native clients."""
+
+    _identity: Identity
+    """The key, its self-signed certificate, and the bridges from the newest to the oldest."""
+
+    @classmethod
+    def create(cls) -> ClusterCa:
+        return cls(new_ca("BookKeeper cluster CA", CA_DAYS))
+
+    def successor(self) -> ClusterCa:
+        """Create a CA with a new key, whose certificates are also valid for those who trust this CA."""
+        new = ClusterCa.create()
+        bridges = [certify_ca(self._identity, new.certificate, CA_DAYS), *self._bridges][:MAX_BRIDGES]
+        return ClusterCa(Identity(new._identity.private_key, [new.certificate, *bridges]))
+
+    def encode(self) -> str:
+        """Return the key and the certificates as PEM. The result is a secret."""
+        return (self._identity.key + self._identity.chain).decode()
+
+    @classmethod
+    def decode(cls, text: str, source: str) -> ClusterCa:
+        """Parse the result of `encode`, which was read from `source`. Raises `ConfigurationError`."""
+        try:
+            key = serialization.load_pem_private_key(text.encode(), None)
+            certificates = x509.load_pem_x509_certificates(text.encode())
+            own = certificates[0]
+            if is_signed_by(own, own) and all(each.public_key() == key.public_key() for each in certificates[:2]):
+                return cls(Identity(key, certificates))
+        except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+            pass
+        raise ConfigurationError(f"the CA in {source} is damaged: copy the file again")
+
+    @property
+    def certificate(self) -> x509.Certificate:
+        return self._identity.certificates[0]
+
+    @property
+    def pem(self) -> bytes:
+        """The certificate that clients trust."""
+        return self.certificate.public_bytes(serialization.Encoding.PEM)
+
+    @property
+    def fingerprint(self) -> str:
+        return fingerprint(self.certificate)
+
+    @property
+    def _bridges(self) -> list[x509.Certificate]:
+        return self._identity.certificates[1:]
+
+    def succeeds(self, other: x509.Certificate) -> bool:
+        """Return whether this CA is a direct successor of the CA with that certificate."""
+        return bool(self._bridges) and is_signed_by(self._bridges[0], other)
+
+    def issue_node(self, address: str, days: float = NODE_DAYS) -> Identity:
+        """Issue a certificate for all servers and clients of the machine at `address`."""
+        hosts = list(dict.fromkeys([address.strip("[]"), *LOOPBACK]))
+        leaf = issue(self._identity, NODE_NAME, hosts=hosts, role="node", days=days)
+        return Identity(leaf.private_key, [*leaf.certificates, *self._bridges])
+
+    def issue_client(self, name: str, days: float = CA_DAYS) -> Identity:
+        """Issue a certificate that is valid for no server and no etcd peer.
+
+        It has only the newest bridge: a profile is also a trust store, in which the others would vouch for old keys.
+        """
+        leaf = issue(self._identity, f"client {name}", hosts=(), role="client", days=days, server=False)
+        return Identity(leaf.private_key, [*leaf.certificates, *self._bridges[:1]])
+
+    @contextmanager
+    def client_settings(self) -> Iterator[dict[str, str]]:
+        """Yield the settings with which a command that has only this CA connects. Raises `OSError`."""
+        identity = self.issue_client("command", NODE_DAYS)
+        with tempfile.TemporaryDirectory(prefix="bookkeeper-") as directory:
+            files = TlsFiles.in_directory(directory)
+            for path, data in ((files.ca, self.pem), (files.certificate, identity.chain), (files.key, identity.key)):
+                write_secret(Path(path), data)
+            yield {"certsDir": directory}
