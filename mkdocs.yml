@@ -117,6 +117,7 @@ nav:
       - docs/spec/metadata.md
       - docs/spec/client.md
       - docs/spec/bookie-server.md
+      - docs/spec/cluster.md
       - docs/spec/bookie-storage.md
       - docs/spec/autorecovery-admin.md
       - docs/spec/streams.md

@@ -147,6 +147,8 @@ NOT_RUN = {
     "it runs a server, whose requests have their own rows or benchmarks": "bookie, autorecovery, broker, console",
     "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, spark demo, "
     "spark demo-pipeline",
+    "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
+    "cluster status, cluster invite, cluster refill, cluster retire, cluster recover",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
     "bench stream read, bench stream tail",
     "it works on one bookie's settings, files or cookie, and reads no stream": "config check, config set, "

@@ -24,6 +24,7 @@ READERS = {
     "console/records.py": "turns an age that the user typed into a time",
     "console/topic_records.py": "as `console/records.py`",
     "streams/topics/producer.py": "a record's timestamp, as in Kafka's producers",
+    "node/etcd/forming.py": "a lower bound of the generation after a recovery; the recorded one bounds it too",
     "console/monitor.py": "the time axis of charts",
     "http_api/metrics/page.py": "when the process began, for display",
     "autorecovery/auditor.py": "when another auditor checked all ledgers; delays a check by one interval at most",

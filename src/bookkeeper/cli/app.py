@@ -78,6 +78,11 @@ SUBJECTS = {
         "console": CommandInfo("console", "console", "Serve a read-only web console for a cluster."),
     },
     "Operating a cluster": {
+        "cluster": CommandInfo(
+            "cluster",
+            "app",
+            "Create a secure cluster that runs its own etcd, and add, retire and recover its machines.",
+        ),
         "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
         "bookies": CommandInfo("bookies", "app", "List, assign and decommission the bookies of a cluster."),
         "repair": CommandInfo("repair", "app", "Pause, resume and inspect the re-replication of lost data."),

@@ -14,6 +14,7 @@ from ..bookie.bookie import ExitCode
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..node.directory import NodeDirectory
+from ..node.join_file import require_driver
 from ..node.plan import NodeOptions, make_plan
 from ..node.running import run_node
 from ..processes.instances import MAX_INSTANCES
@@ -23,37 +24,59 @@ from ..settings.compatibility import likely_mistakes
 from ..settings.security import BROKER_PREFIX, ignored_security_settings
 from ..version import missing_for_bookies
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
-from .options import DEFAULT_NAMESPACE, NamespaceOption, duration_option
+from .options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, size_option
 from .output import fail, failing_on, text_of
 from .server import run_server
 from .settings import Sources
 
 log = logging.getLogger(__name__)
 
+MIN_QUOTA, MAX_QUOTA = 16 << 20, 100 << 30
+
 URI_HELP = (
     "The cluster's ZooKeeper or etcd, such as etcd://host1:2379;host2:2379;host3:2379/ledgers. Default: from the "
     "settings, else as at the last start, else BOOKKEEPER_URI, else an SQLite file in --dir."
 )
 CONF_HELP = f"A file that overrides settings. Those of the broker start with `{BROKER_PREFIX}`. Default: BOOKIE_CONF."
+JoinOption = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help="This machine's file from `bookkeeper cluster`. The node then runs etcd and TLS."
+    ),
+]
+InitOption = Annotated[
+    bool, typer.Option("--init", help="Create the cluster if the store is empty and this node has no data.")
+]
+RefillOption = Annotated[
+    bool, typer.Option("--refill", help="Accept a new, empty disk, and copy its data back from other machines.")
+]
+AddressOption = Annotated[
+    str | None, typer.Option(metavar="HOST", help="The name or IP address by which clients reach this machine.")
+]
+BookiesOption = Annotated[
+    int | None,
+    typer.Option(min=1, max=MAX_INSTANCES, metavar="N", help="Default: as before, else by cores, memory and disk."),
+]
+ReplaceAfterOption = Annotated[
+    float, duration_option(min=5, help="With --join: seconds after which a spare replaces a lost voter of etcd.")
+]
+QuotaOption = Annotated[
+    int, size_option("--etcd-quota", help="With --join: the limit of etcd's database, the same on all machines.")
+]
+BackupIntervalOption = Annotated[
+    float, duration_option(min=1, help="Seconds between metadata backups. A large store gets longer intervals.")
+]
 HangTimeoutOption = Annotated[float, duration_option(min=5, help="Seconds after which a hung process is replaced.")]
 
 
 def node(
     directory: Annotated[Path, typer.Option("--dir", metavar="DIR", help="The directory for data and backups.")],
+    join: JoinOption = None,
     uri: Annotated[str | None, typer.Option("--uri", "-u", help=URI_HELP)] = None,
-    init: Annotated[
-        bool, typer.Option("--init", help="Create the cluster if the store is empty and this node has no data.")
-    ] = False,
-    refill: Annotated[
-        bool, typer.Option("--refill", help="Accept a new, empty disk, and copy its data back from other machines.")
-    ] = False,
-    address: Annotated[
-        str | None, typer.Option(metavar="HOST", help="The name or IP address by which clients reach this machine.")
-    ] = None,
-    bookies: Annotated[
-        int | None,
-        typer.Option(min=1, max=MAX_INSTANCES, metavar="N", help="Default: as before, else by cores, memory and disk."),
-    ] = None,
+    init: InitOption = False,
+    refill: RefillOption = False,
+    address: AddressOption = None,
+    bookies: BookiesOption = None,
     broker: Annotated[bool, typer.Option("--broker", help="Also run a broker for Kafka clients.")] = False,
     console: Annotated[bool, typer.Option("--console", help="Also run the web console.")] = False,
     conf: Annotated[Path | None, typer.Option("--conf", "-c", metavar="FILE", help=CONF_HELP)] = None,
@@ -64,10 +87,10 @@ def node(
         str, typer.Option(metavar="HOST:PORT", help="Serves /ready and /metrics. The next ports go to the processes.")
     ] = "127.0.0.1:9180",
     console_address: Annotated[str, typer.Option(metavar="HOST:PORT", help="Serves the console.")] = "127.0.0.1:8090",
-    backup_interval: Annotated[
-        float, duration_option(min=1, help="Seconds between metadata backups. A large store gets longer intervals.")
-    ] = NodeOptions.backup_seconds,
+    backup_interval: BackupIntervalOption = NodeOptions.backup_seconds,
     hang_timeout: HangTimeoutOption = NodeOptions.hang_seconds,
+    replace_after: ReplaceAfterOption = NodeOptions.replace_seconds,
+    etcd_quota: QuotaOption = NodeOptions.etcd_quota,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
     log_level: LogLevelOption = LogLevel.INFO,
     log_format: LogFormatOption = LogFormat.TEXT,
@@ -82,27 +105,38 @@ def node(
         settings, ignored = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
         status = _host_and_port("--status-address", status_address)
         web = _host_and_port("--console-address", console_address)
+        if not MIN_QUOTA <= etcd_quota <= MAX_QUOTA:
+            raise ConfigurationError(f"--etcd-quota must be between {MIN_QUOTA >> 20} MiB and {MAX_QUOTA >> 30} GiB")
     logs = ("--log-level", log_level.value, "--log-format", log_format.value)
     options = NodeOptions(settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval)
     options = replace(options, log_arguments=logs, hang_seconds=hang_timeout, ignored_security=ignored)
-    raise typer.Exit(int(run_server(lambda runtime: _run(runtime, directory, options))))
+    options = replace(options, replace_seconds=replace_after, etcd_quota=etcd_quota)
+    raise typer.Exit(int(run_server(lambda runtime: _run(runtime, directory, join, options))))
 
 
-async def _run(runtime: Runtime, path: Path, options: NodeOptions) -> int:
+async def _run(runtime: Runtime, path: Path, join: Path | None, options: NodeOptions) -> int:
     if problem := missing_for_bookies():
         fail(problem, ExitCode.INVALID_CONF)
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     try:
         directory = NodeDirectory(runtime.files, path)
         with directory.locked():
-            plan = make_plan(runtime, directory, options)
+            joined = None
+            if join is not None:
+                require_driver()
+                from ..node.joined import JoinedNode
+
+                joined = JoinedNode(runtime, directory, join, options)
+            elif directory.machine_record.exists():
+                raise ConfigurationError(f"{directory.path} belongs to a cluster with join files: pass --join")
+            plan = make_plan(runtime, directory, joined.options if joined else options)
             if options.broker:
                 from ..broker import BrokerConfiguration
 
-                BrokerConfiguration.from_mapping(plan.broker_settings)
+                BrokerConfiguration.from_mapping(plan.broker_settings, certs_dir=plan.config.certsDir)
             elif any(key.startswith(BROKER_PREFIX) for key in options.settings):
                 log.warning("the broker's settings have no effect without --broker")
-            return await run_node(runtime, plan)
+            return await (joined.run(plan) if joined else run_node(runtime, plan))
     except ConfigurationError as error:
         fail(str(error), ExitCode.INVALID_CONF)
     except (BookKeeperError, OSError) as error:

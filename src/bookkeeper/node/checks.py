@@ -13,6 +13,7 @@ from ..bookie.host.directories import Directories
 from ..bookie.host.identity import identify
 from ..errors import AlreadyExistsError, BookKeeperError, ConfigurationError, text_of
 from ..metadata.identity import RESTORING
+from ..metadata.records.store import CredentialsRefused
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie
@@ -29,6 +30,14 @@ class StartError(BookKeeperError):
     """The node cannot start now, but might later with the same settings."""
 
 
+class KnownBookiesError(ConfigurationError):
+    """A node without data has the address of bookies that the cluster knows."""
+
+
+def refill_advice(plan: Plan) -> str:
+    return f"run `bookkeeper cluster refill {plan.address}`" if plan.options.is_joined else "pass --refill"
+
+
 async def check_address(runtime: Runtime, plan: Plan) -> str:
     """Return the address that the bookies publish."""
     try:
@@ -36,14 +45,17 @@ async def check_address(runtime: Runtime, plan: Plan) -> str:
     except ConfigurationError as error:
         cause = str(error).rpartition(": set ")[0] or str(error)
         kind = StartError if plan.has_data else ConfigurationError  # the network may not be up yet
+        if plan.options.is_joined:
+            raise kind(f"{cause}: make {plan.address} resolve to this machine's network address") from None
         raise kind(
             f"{cause}: pass --address with the name or IP address by which other machines reach this one, or "
             "--set allowLoopback=true to practise on one machine"
         ) from None
     if plan.cookies and host not in map(host_in, plan.cookies):
         former = host_in(plan.cookies[0])
+        remedy = f"use a join file for {former}" if plan.options.is_joined else f"pass --address {former}"
         raise (ConfigurationError if plan.address else StartError)(
-            f"the data in {plan.directory.path} belongs to bookies at {former}, not at {host}: pass --address {former}"
+            f"the data in {plan.directory.path} belongs to bookies at {former}, not at {host}: {remedy}"
         )
     return host
 
@@ -75,7 +87,7 @@ async def await_cluster(runtime: Runtime, plan: Plan, *, known_id: str | None = 
     """
     record, pauses, reported = plan.record, Pauses(STORE_PAUSES), ""
     is_same = record is None or (record.uri or plan.directory.own_store) == plan.uri
-    is_used = known_id is not None or (plan.has_data and is_same)
+    is_used = known_id is not None or plan.options.is_joined or (plan.has_data and is_same)
     deadline = runtime.now() + NEW_STORE_SECONDS
     while True:
         try:
@@ -84,6 +96,10 @@ async def await_cluster(runtime: Runtime, plan: Plan, *, known_id: str | None = 
             is_mistake = error.is_other and record is None and known_id is None  # no record says that the URI is right
             if is_mistake or (not is_used and (plan.has_data or plan.is_lone or runtime.now() >= deadline)):
                 raise ConfigurationError(str(error)) from None
+            problem = str(error)
+        except CredentialsRefused as error:
+            if not is_used:
+                raise
             problem = str(error)
         except ConfigurationError:
             if known_id is None:
@@ -109,15 +125,16 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     ports = itertools.count(plan.config.bookiePort)
     known = list(itertools.takewhile(members.__contains__, (f"{address}:{port}" for port in ports)))
     if taken := [bookie for bookie in known if bookie in running]:
-        raise (StartError if plan.options.refill else ConfigurationError)(
+        raise (StartError if plan.options.refill else KnownBookiesError)(
             f"{taken[0]} is running already: pass this machine's own --address. If that bookie ran here and was "
             "killed, try again when its metadata session has ended"
         )
     count = f" --bookies {len(known)}" if len(known) > len(plan.bookies) else ""
     if known and (count or not plan.options.refill):
-        raise ConfigurationError(
+        count = f", and pass{count}" if count and plan.options.is_joined else count
+        raise KnownBookiesError(
             f"the cluster has stored data on {', '.join(known)}, but {plan.directory.path} has none: mount its disk, "
-            f"or correct --dir or --address. If the data is lost, pass --refill{count}"
+            f"or correct --dir or --address. If the data is lost, {refill_advice(plan)}{count}"
         )
 
 

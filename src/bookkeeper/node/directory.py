@@ -4,6 +4,7 @@ node.json                   what the node has recorded about itself
 journal/, ledgers/          the bookies' data, unless the settings name other directories
 backups/                    metadata backups
 conf/                       the effective settings of each process, rewritten at every start
+etcd/, certs/               the etcd member and the certificates of a node with a join file
 meta.db                     the metadata store of a lone node
 reserved-space              disk space that lets a lone node open that store on a full disk
 """
@@ -55,6 +56,8 @@ class NodeDirectory:
             raise ConfigurationError(f"--dir {self.path}: settings cannot name a path with a comma; choose another")
         self.backups = self.path / "backups"
         self.conf = self.path / "conf"
+        self.etcd = self.path / "etcd"
+        self.machine_record = self.etcd / "machine.json"
         self.own_store = f"sqlite://{self.path / 'meta.db'}"
         self._record = str(self.path / "node.json")
 
@@ -98,7 +101,8 @@ class NodeDirectory:
         for key, value in settings.items():
             lines.append(f"{key}={value if key == 'zkAuth' else escape(value)}".replace("${", "${dollar:-$}{"))
         path = self.conf / name
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="utf-8") as file:
-            file.write("\n".join(lines) + "\n")
-            file.truncate()
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            data = ("\n".join(lines) + "\n").encode()
+            file.write(data.ljust(path.stat().st_size, b"\n"))  # a concurrent reader must not see the old end
+            file.truncate(len(data))
         return str(path)

@@ -50,6 +50,10 @@ class NodeOptions:
     hang_seconds: float = HANG_SECONDS
     ignored_security: Sequence[str] = ()
     """A message for each security setting that has no effect."""
+    is_joined: bool = False
+    """Whether the node has a join file. The next fields apply only then."""
+    replace_seconds: float = 600.0
+    etcd_quota: int = 8 * defaults.GIB
 
 
 @dataclass(frozen=True)

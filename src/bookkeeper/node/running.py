@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from ..bookie.bookie import ExitCode
@@ -36,7 +36,11 @@ STORE_RESERVE_BYTES = 16 * MIB
 RESERVE_SECONDS = 60.0
 
 
-async def run_node(runtime: Runtime, plan: Plan) -> int:
+async def run_node(
+    runtime: Runtime,
+    plan: Plan,
+    supervise: Callable[[Runtime, Plan, str, Sequence[Member]], NodeSupervisor] | None = None,
+) -> int:
     """Run the node until a stop signal, and return its exit code.
 
     Raises `ConfigurationError`, `StartError` or `OSError` before any process has started.
@@ -45,16 +49,18 @@ async def run_node(runtime: Runtime, plan: Plan) -> int:
     checks.check_disks(runtime, plan)
     await check_clients(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
-    server = Status(runtime, plan.config, members).server(options.status_host)
+    supervisor = (supervise or NodeSupervisor)(runtime, plan, address, members)
+    server = Status(runtime, plan.config, supervisor.members).server(options.status_host)
     try:
         await server.start(options.status_host, options.status_port, "pass another --status-address")
-        for line in describe(plan, address, members):
+        for line in describe(plan, address, supervisor.members()):
             write_line(sys.stdout, line)
         for path in left_out(plan.config, runtime.files, len(plan.bookies)):
             log.warning("%s is not served: decommission its bookie and delete it, or raise --bookies", path)
         if (emptied := checks.emptied_directories(plan)) and not options.refill:
-            log.warning("no data in %s: mount the disk, or if its data is lost, pass --refill", ", ".join(emptied))
-        return await _NodeSupervisor(runtime, plan, address, [member.child for member in members]).run()
+            advice = checks.refill_advice(plan)
+            log.warning("no data in %s: mount the disk, or if its data is lost, %s", ", ".join(emptied), advice)
+        return await supervisor.run()
     finally:
         await server.close()
 
@@ -86,13 +92,14 @@ def describe(plan: Plan, address: str, members: Sequence[Member]) -> Iterator[st
         yield f"Default ledgers, streams and topics need {LONE_BOOKIES} bookies: raise --bookies, or lower quorums."
 
 
-class _NodeSupervisor(Supervisor):
+class NodeSupervisor(Supervisor):
     """At a node's first start, any failure stops it. Later, whatever can run keeps running."""
 
     what = "processes"
 
-    def __init__(self, runtime: Runtime, plan: Plan, address: str, children: Sequence[Child]) -> None:
-        super().__init__(children, plan.options.hang_seconds)
+    def __init__(self, runtime: Runtime, plan: Plan, address: str, members: Sequence[Member]) -> None:
+        super().__init__([member.child for member in members], plan.options.hang_seconds)
+        self._members = members
         self._runtime = runtime
         self._plan = plan
         self._address = address
@@ -100,6 +107,9 @@ class _NodeSupervisor(Supervisor):
         self._recorded = plan.record
         self._one_probe = asyncio.Lock()
         self._reserve = Reserve(runtime.files, str(plan.directory.path), STORE_RESERVE_BYTES if plan.is_lone else 0)
+
+    def members(self) -> Sequence[Member]:
+        return self._members
 
     async def run(self) -> int:
         tasks = TaskScope(self._runtime, "node")
@@ -123,7 +133,10 @@ class _NodeSupervisor(Supervisor):
             known_id = self._instance_id
             self._instance_id = await checks.await_cluster(self._runtime, self._plan, known_id=known_id)
             if known_id is None and not (self._plan.record or self._plan.cookies):  # backups alone are no data
-                await checks.check_is_new(self._runtime, self._plan, self._address)
+                await self.check_is_new()
+
+    async def check_is_new(self) -> None:
+        await checks.check_is_new(self._runtime, self._plan, self._address)
 
     def failure_code(self, child: Child, code: int) -> int | None:
         if self._plan.record is None and not child.was_ready:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -46,7 +46,7 @@ class Member:
 class Status:
     """Responds to status requests by asking the processes, so it costs nothing in between."""
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, members: Sequence[Member]) -> None:
+    def __init__(self, runtime: Runtime, config: ServerConfiguration, members: Callable[[], Sequence[Member]]) -> None:
         self._runtime = runtime
         self._config = config
         self._members = members
@@ -71,7 +71,7 @@ class Status:
         return body
 
     async def _ready(self, _request: Request) -> Reply:
-        problems = [each for each in await asyncio.gather(*map(self._problem, self._members)) if each]
+        problems = [each for each in await asyncio.gather(*map(self._problem, self._members())) if each]
         return text("".join(f"{each}\n" for each in problems), 503) if problems else text("OK\n")
 
     async def _problem(self, member: Member) -> str | None:
@@ -89,8 +89,9 @@ class Status:
     async def _metrics(self, request: Request) -> Reply:
         stated = request.headers.get("x-prometheus-scrape-timeout-seconds", "")
         timeout = SCRAPE_SHARE * (float(stated) if re.fullmatch(r"[0-9]{1,4}(\.[0-9]*)?", stated) else SCRAPE_SECONDS)
-        pages = await asyncio.gather(*(self._page(member, timeout) for member in self._members))
-        named = {member.name: page for member, page in zip(self._members, pages, strict=True)}
+        members = self._members()
+        pages = await asyncio.gather(*(self._page(member, timeout) for member in members))
+        named = {member.name: page for member, page in zip(members, pages, strict=True)}
         merged = await asyncio.to_thread(merge, named)  # a broker's page can have millions of lines
         return Reply(200, merged.encode(), METRICS)
 

@@ -63,6 +63,8 @@ class Child:
     was_ready: bool = False
     """Whether it has ever completed its startup."""
     failures: int = 0
+    is_restarting: bool = False
+    """Whether its process was asked to end, so that its exit is no failure."""
     attempted: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when its first startup has succeeded or failed."""
 
@@ -108,6 +110,18 @@ class Supervisor:
             write_line(sys.stdout, f"all {len(self.children)} instances serve")
             notification.notify_ready()
 
+    def stop(self, code: int | None = None) -> None:
+        """Stop all children. `code` replaces the exit code that they would give the supervisor."""
+        self._failure = code
+        self.stopping.set()
+
+    def restart(self, children: Iterable[Child]) -> None:
+        """Stop these children cleanly, if they run, and start them again. They count as not ready from now on."""
+        for child in children:
+            if child.link is not None and not child.is_restarting:
+                child.is_restarting, child.is_ready = True, False
+                child.send_signal(signal.SIGTERM)
+
     async def run(self) -> int:
         """Supervise the children until all have stopped, and return the exit code."""
         loop = asyncio.get_running_loop()
@@ -139,12 +153,15 @@ class Supervisor:
                 if child.is_bookie and code != -signal.SIGTERM:  # which ends one that has no signal handlers yet
                     self._codes.append(_exit_code(code))
                 return
+            if child.is_restarting:
+                child.is_restarting = False
+                await self._unless_stopping(self.before_start())
+                continue
             child.failures += 1
             how = f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with exit code {code}"
             if (failure := self.failure_code(child, _exit_code(code))) is not None:
                 write_line(sys.stderr, f"error: {child} {how} during startup: stopping all {self.what}")
-                self._failure = failure
-                self.stopping.set()
+                self.stop(failure)
                 return
             pause = child.pauses.next()
             write_line(sys.stderr, f"error: {child} {how}: restarting it in {pause:g} s")
@@ -218,7 +235,7 @@ class Supervisor:
                 return
             text = line.decode(errors="replace").rstrip()
             write_line(out, f"{{{member}, {text[1:]}" if text.startswith('{"time": ') else f"[{child.label}] {text}")
-            if child.ready_line.match(text) and not self.stopping.is_set():
+            if child.ready_line.match(text) and not (self.stopping.is_set() or child.is_restarting):
                 child.is_ready = child.was_ready = child.is_responsive = True
                 child.attempted.set()
                 child.pauses.reset()

@@ -16,7 +16,7 @@ from bookkeeper.node.defaults import GIB, MIB, Resources, bookie_count, sized_se
 from bookkeeper.node.directory import NodeDirectory
 from bookkeeper.node.members import Members
 from bookkeeper.node.plan import NodeOptions, make_plan
-from bookkeeper.node.running import _NodeSupervisor
+from bookkeeper.node.running import NodeSupervisor
 from bookkeeper.node.status import merge
 from bookkeeper.processes.notification import notify_ready
 from bookkeeper.runtime.real import RealRuntime
@@ -243,11 +243,11 @@ async def test_without_a_record_the_cookies_identify_the_cluster(runtime, plan, 
 async def test_a_lone_node_frees_space_for_its_store_on_a_full_disk(directory):
     runtime = runtime_with_disks({directory.path: GIB})
     plan = make_plan(runtime, directory, NodeOptions({}, init=True))
-    supervisor = _NodeSupervisor(runtime, plan, "127.0.0.1", [])
+    supervisor = NodeSupervisor(runtime, plan, "127.0.0.1", [])
     running = asyncio.ensure_future(supervisor.run())
     await until((directory.path / "reserved-space").exists, "the node has reserved space")
     supervisor.stopping.set()
     await running
     runtime.files.fill(directory.path)
-    await _NodeSupervisor(runtime, plan, "127.0.0.1", []).before_start()
+    await NodeSupervisor(runtime, plan, "127.0.0.1", []).before_start()
     assert runtime.files.disk_usage(str(directory.path)).usable > 8 * MIB

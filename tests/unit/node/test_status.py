@@ -44,7 +44,7 @@ async def member(stack, name, page=None):
 
 
 async def get(stack, members, path, header=""):
-    server = Status(RealRuntime(), ServerConfiguration(), members).server("127.0.0.1")
+    server = Status(RealRuntime(), ServerConfiguration(), lambda: members).server("127.0.0.1")
     stack.push_async_callback(server.close)
     await server.start("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)

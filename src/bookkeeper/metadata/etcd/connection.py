@@ -137,19 +137,29 @@ class Connection:
         return f"{'https' if self.tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
 
     async def metrics(self) -> str:
-        """Return the current member's response to `GET /metrics`, or as much of it as arrives."""
+        """Return the complete lines of the current member's metrics."""
+        return (await self.page("/metrics")).rpartition("\n")[0]
+
+    async def page(self, path: str) -> str:
+        """Return the current member's response to an HTTP `GET`, or as much of it as arrives."""
         page = bytearray()
         with suppress(OSError, ConfigurationError):
             tls = _tls(self._conf)  # the context of `self.tls` selects HTTP/2
             async with asyncio.timeout(self._timeout / 2):  # leaves the caller time to do without
                 reader, writer = await asyncio.open_connection(*self._address(), ssl=tls.current() if tls else None)
                 try:
-                    writer.write(f"GET /metrics HTTP/1.0\r\nHost: {self._hosts[self._index]}\r\n\r\n".encode())
+                    writer.write(f"GET {path} HTTP/1.0\r\nHost: {self._hosts[self._index]}\r\n\r\n".encode())
                     while len(page) < MAX_METRICS_BYTES and (data := await reader.read(1 << 16)):
                         page += data
                 finally:
                     writer.transport.abort()
-        return page.decode(errors="replace").rpartition("\n")[0]
+        return page.decode(errors="replace")
+
+    def use(self, hosts: Sequence[str]) -> None:
+        """Fail over among these addresses from now on. An open channel to another one stays until it fails."""
+        current = self._hosts[self._index]
+        self._hosts = hosts if current in hosts or self._channel is None else [*hosts, current]
+        self._index = self._hosts.index(current) if current in self._hosts else self._index % len(hosts)
 
     def _address(self) -> tuple[str, int]:
         host, port = self._hosts[self._index], str(DEFAULT_PORT)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from ...runtime import Runtime
+from ...runtime import Runtime, TaskScope
 from ..formats.layout import ETCD
 from ..members import Members
 from ..records.driver import RecordDriver
@@ -14,6 +14,7 @@ from ..space import Space, Usage
 from ..uri import ServiceUri
 from .commit import tree_limits
 from .connection import Connection
+from .following import Follower, known_voters
 from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
 from .members import PROBE_SECONDS, MemberProbe
@@ -53,17 +54,28 @@ class EtcdDriver(RecordDriver):
         )
         self._store = store
         self.tls = connection.tls
-        connection.on_disconnect = self._link.session.disconnected
+        known = known_voters(tuple(uri.hosts), conf.get("etcdCaFile"))
+        self._follower = Follower(runtime, connection, uri.hosts, known)
+        self._following = TaskScope(runtime, "etcd-members")
+        connection.on_disconnect = self._disconnected
         self.ids = EtcdIds(self._link, store, self._counter_went_back)
         self.restores = EtcdRestores(self._link, self.layout.own, self.ids)
-        self._members = MemberProbe(uri.hosts, partial(connect, timeout=PROBE_SECONDS), store.layout.instance_id)
+        self._members = MemberProbe(
+            self._follower.voters, partial(connect, timeout=PROBE_SECONDS), store.layout.instance_id
+        )
 
     async def open(self, *, create: bool = False) -> None:
         await super().open(create=create)  # a wrong address is reported after one timeout
         self._link.retry_seconds = RETRY_TIMEOUTS * self._link.session.timeout
+        self._following.spawn(self._follower.run(), name="follow")
+
+    def _disconnected(self, reason: str) -> None:
+        self._follower.note_disconnect()
+        self._link.session.disconnected(reason)
 
     async def close(self) -> None:
         try:
+            await self._following.close()
             await self._members.close()
         finally:
             await super().close()

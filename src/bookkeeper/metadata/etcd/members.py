@@ -1,12 +1,12 @@
 """Checks the members of an etcd cluster.
 
-Only the URI's addresses are contacted: those that members advertise need not be reachable or trusted from here.
+Only the URI's addresses are contacted, unless the driver follows the member list (`following`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ...errors import MetadataError
@@ -23,14 +23,21 @@ PROBE_SECONDS = 5.0
 class MemberProbe:
     """Keeps a connection to each address once it is used, so that repeated checks do not log in again."""
 
-    def __init__(self, hosts: Sequence[str], connect: Callable[[Sequence[str]], Connection], key: bytes) -> None:
+    def __init__(
+        self, hosts: Callable[[], Awaitable[Sequence[str]]], connect: Callable[[Sequence[str]], Connection], key: bytes
+    ) -> None:
         self._hosts = hosts
         self._connect = connect
         self._key = key
         self._connections: dict[str, Connection] = {}
 
-    def _open(self) -> None:
-        self._connections = self._connections or {host: self._connect([host]) for host in self._hosts}
+    async def _open(self) -> dict[str, Connection]:
+        hosts = await self._hosts()
+        former = self._connections
+        current = self._connections = {host: former.get(host) or self._connect([host]) for host in hosts}
+        for host in former.keys() - current.keys():
+            await former[host].close()
+        return current
 
     async def space(self) -> list[Space]:
         """Return the space of each address that responds in time."""
@@ -41,12 +48,12 @@ class MemberProbe:
                     return await read_space(connection, self._key)
             return None
 
-        self._open()
+        await self._open()
         return [*filter(None, await asyncio.gather(*map(read, self._connections.values())))]
 
     async def check(self, instance_id: str | None) -> Members:
         """Read the instance id at each address, and list the members at one that has `instance_id`."""
-        self._open()
+        await self._open()
         errors = await asyncio.gather(*(self._read_error(host, instance_id) for host in self._connections))
         failures = {host: error for host, error in zip(self._connections, errors, strict=True) if error}
         for connection in (each for host, each in self._connections.items() if host not in failures):

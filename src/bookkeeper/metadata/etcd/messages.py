@@ -1,4 +1,4 @@
-"""The part of etcd's v3 gRPC API that the driver uses.
+"""The part of etcd's v3 gRPC API that the driver and the nodes use.
 
 The schema is declared as proto2, which sends a field that is set to zero, as etcd's `oneof` fields require. Fields that
 are left out keep etcd's defaults: in particular, reads are linearizable and ascend by key.
@@ -17,7 +17,7 @@ EQUAL, LESS = 0, 2
 MOD_REVISION, VALUE = 2, 3
 
 _MESSAGES = {
-    "Header": "revision=3:int64",
+    "Header": "member_id=2:uint64 revision=3:int64",
     "KeyValue": "key=1:bytes mod_revision=3:int64 version=4:int64 value=5:bytes lease=6:int64",
     "RangeRequest": "key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 keys_only=8:bool",
     "RangeResponse": "header=1:Header kvs=2:KeyValue[] more=3:bool count=4:int64",
@@ -36,10 +36,15 @@ _MESSAGES = {
     "GrantRequest": "ttl=1:int64",
     "LeaseResponse": "id=2:int64 ttl=3:int64",
     "Empty": "",
-    "Member": "name=2:string peer_urls=3:string[] is_learner=5:bool",
+    "Member": "id=1:uint64 name=2:string peer_urls=3:string[] client_urls=4:string[] is_learner=5:bool",
     "MemberListResponse": "members=2:Member[]",
-    "StatusResponse": "size=3:int64 in_use=9:int64 quota=12:int64",
-    "Alarm": "kind=2:int32",
+    "MemberAddRequest": "peer_urls=1:string[] is_learner=2:bool",
+    "MemberId": "id=1:uint64",
+    "CompactRequest": "revision=1:int64 physical=2:bool",
+    "StatusResponse": "header=1:Header version=2:string size=3:int64 leader=4:uint64 raft_index=5:uint64 "
+    "applied_index=7:uint64 errors=8:string[] in_use=9:int64 quota=12:int64",
+    "Alarm": "member=1:uint64 kind=2:int32",
+    "AlarmRequest": "action=1:int32 member=2:uint64 kind=3:int32",
     "AlarmResponse": "alarms=2:Alarm[]",
     "AuthenticateRequest": "name=1:string password=2:string",
     "AuthenticateResponse": "token=2:string",
@@ -73,8 +78,14 @@ GRANT = _method("Lease/LeaseGrant", "GrantRequest", "LeaseResponse")
 KEEP_ALIVE = _method("Lease/LeaseKeepAlive", "Id", "LeaseResponse")
 REVOKE = _method("Lease/LeaseRevoke", "Id", "LeaseResponse")
 MEMBER_LIST = _method("Cluster/MemberList", "Empty", "MemberListResponse")
+MEMBER_ADD = _method("Cluster/MemberAdd", "MemberAddRequest", "Empty")
+MEMBER_PROMOTE = _method("Cluster/MemberPromote", "MemberId", "Empty")
+MEMBER_REMOVE = _method("Cluster/MemberRemove", "MemberId", "Empty")
+MOVE_LEADER = _method("Maintenance/MoveLeader", "MemberId", "Empty")
+COMPACT = _method("KV/Compact", "CompactRequest", "Empty")
+DEFRAGMENT = _method("Maintenance/Defragment", "Empty", "Empty")
 STATUS = _method("Maintenance/Status", "Empty", "StatusResponse")
-ALARM = _method("Maintenance/Alarm", "Empty", "AlarmResponse")
+ALARM = _method("Maintenance/Alarm", "AlarmRequest", "AlarmResponse")
 """The empty request lists all alarms."""
 AUTHENTICATE = _method("Auth/Authenticate", "AuthenticateRequest", "AuthenticateResponse")
 

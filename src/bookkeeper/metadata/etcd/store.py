@@ -20,10 +20,10 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from ...errors import ConfigurationError, MetadataError, ServiceUnavailable, SessionLost
+from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff
-from ..records.store import RecordStore, StoreRefused, Table, Transaction
+from ..records.store import CredentialsRefused, RecordStore, StoreRefused, Table, Transaction
 from .commit import MAX_OPERATIONS, Commit
 from .connection import AccessDenied, Connection, QuotaExceeded
 from .keys import Keys, Span
@@ -96,7 +96,7 @@ class EtcdStore(RecordStore):
         try:
             await self.connection.call(RANGE, {"key": self.layout.instance_id}, timeout=self._lease_timeout)
         except AccessDenied as error:
-            raise ConfigurationError(str(error)) from None
+            raise CredentialsRefused(str(error)) from None
         self._tasks.spawn(self._watches.run(), name="watches")
 
     async def close(self) -> None:

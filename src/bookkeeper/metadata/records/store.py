@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TypeVar
 
-from ...errors import ServiceUnavailable
+from ...errors import ConfigurationError, ServiceUnavailable
 from ..api import Version
 
 T = TypeVar("T")
@@ -28,6 +28,10 @@ END = "\U0010ffff"
 
 SCAN_LIMIT = 10_000
 """The most records that one scan returns, which bounds the memory of a listing."""
+
+
+class CredentialsRefused(ConfigurationError):
+    """The store rejected a new connection's credentials. Its administrator may yet grant them access."""
 
 
 class StoreRefused(ServiceUnavailable):

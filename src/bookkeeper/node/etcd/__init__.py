@@ -1,0 +1,1 @@
+"""The etcd that the nodes of a cluster run themselves (spec cluster)."""
