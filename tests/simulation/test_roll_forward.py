@@ -25,6 +25,8 @@ from bookkeeper.administration.backup.files import verify
 from bookkeeper.administration.backup.restore import restore
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.broker.access.authorizer import TOPIC, Access, Authorizer
+from bookkeeper.client.reads.replicas import Replicas, Reply
+from bookkeeper.client.wire.results import READ
 from bookkeeper.errors import BookKeeperError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.formats.backup import Header
@@ -452,3 +454,20 @@ async def test_a_restored_ledger_stays_fenced_after_a_power_loss(site):
     site.cluster.machine(name := min(held.held).partition(":")[0]).power_off()
     await site.s.start(name)
     assert site.cluster.bookies[name].storage.is_fenced(0)
+
+
+@pytest.mark.parametrize(("seconds", "gaps"), [(10, ()), (100, ((1, 1),))])
+@simulated
+async def test_a_read_error_costs_a_segment_only_if_it_lasts_and_the_operator_forces(site, monkeypatch, seconds, gaps):
+    await site.write("a", "x", "y", "z")
+    await site.restore()
+    read = Replicas.one
+
+    async def fail(replicas, *arguments):
+        return Reply(READ) if replicas.metadata.ledger_id == 1 else await read(replicas, *arguments)
+
+    monkeypatch.setattr(Replicas, "one", fail)
+    asyncio.get_running_loop().call_later(seconds, monkeypatch.undo)
+    with pytest.raises(MetadataError, match="cannot read entry 0 of ledger 1"):
+        await site.admin.roll_forward()
+    assert (await site.admin.roll_forward(force=True)).streams[0].gaps == gaps

@@ -135,7 +135,7 @@ class Backups(Operations):
 
         Returns the report, or None if no restore rolls forward or garbage collection has resumed. Raises
         `MetadataError` while a bookie has not reported or does not respond. `force` goes on without the bookies that
-        are down or have not reported, and gives up the records that only they hold.
+        are down or have not reported, and gives up the records that only they hold, or that no bookie can read.
         """
         context, records = self._context, RestoreRecords(self._driver, await self._instance_id())
         if (state := await records.roll_forward_state()) and not state.value.done:

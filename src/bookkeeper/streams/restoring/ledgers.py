@@ -6,6 +6,7 @@ unconfirmed entry that none of them holds. That includes every acknowledged entr
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -39,25 +40,30 @@ from .layout import as_bits, find_ensembles, lowest
 
 WRITTEN_AT_ONCE = 4
 
+REREAD_SECONDS = 30.0
+"""The time for which a forced attempt repeats reads that bookies fail, before it gives their entries up."""
+
 MAX_ENTRIES = 1 << 31
 """A ledger with a higher entry id is no segment."""
 
 
 class HeldLedgers:
-    """The ledgers on a set of bookies. Those in `optional` count as empty if they fail."""
+    """The ledgers on a set of bookies. A forced attempt has `optional` ones, which count as empty if they fail."""
 
     def __init__(
         self,
         client: BookKeeper,
         bookies: Sequence[BookieId],
         passwords: Sequence[bytes],
-        optional: Collection[BookieId],
+        optional: Collection[BookieId] | None,
     ) -> None:
         self.context = client.context
         self.bookies = bookies
         self.passwords = passwords
-        self._optional = optional
-        self.may_miss_ledgers = len(optional) > 1
+        self._optional = optional or ()
+        self._forced = optional is not None
+        self._reread_until: float | None = None
+        self.may_miss_ledgers = len(self._optional) > 1
         """Whether all replicas of a ledger could be on bookies that may return."""
         self.failed: set[BookieId] = set()
         self._known: dict[int, HeldLedger] = {}
@@ -79,6 +85,19 @@ class HeldLedgers:
                 "repair it, or stop it and run `bookkeeper metadata roll-forward --force`"
             )
         self.failed.add(bookie)
+
+    async def await_reread(self, bookie: BookieId, ledger_id: int, entry_id: int) -> bool:
+        """Return whether to repeat a failed read. A disk error may pass, so only a forced attempt ever goes on."""
+        if not self._forced:
+            raise UnreadableEntry(
+                f"cannot roll the restored metadata forward yet: bookie {bookie} cannot read entry {entry_id} of "
+                f"ledger {ledger_id}; repair its disk, or go on without with `bookkeeper metadata roll-forward --force`"
+            )
+        now = asyncio.get_running_loop().time()
+        self._reread_until = self._reread_until or now + REREAD_SECONDS
+        if now < self._reread_until:
+            await asyncio.sleep(1)
+        return now < self._reread_until
 
 
 class HeldLedger:
@@ -141,17 +160,21 @@ class HeldLedger:
         """Return a verified replica of an entry, or None if there is none."""
         if self._last_read is not None and self._last_read[0] == entry_id:
             return self._last_read[1]
-        failed = []
+        failed, unreadable = [], []
         for bookie in (each for each, bits in self.held.items() if bits >> entry_id & 1):
             reply = await self._replicas.one(bookie, entry_id)
             if reply.ok and (copy := self._verified(entry_id, reply.body)):
                 self._lengths[entry_id], self._confirmed = copy.length, max(self._confirmed, copy.last_confirmed)
                 self._last_read = (entry_id, copy) if len(copy.payload) < 100 else None  # as a final control entry is
                 return copy
-            if not (reply.ok or reply.unreadable or reply.code in EXPLICIT_NEGATIVES):
+            if reply.unreadable:
+                unreadable.append(bookie)
+            elif not (reply.ok or reply.code in EXPLICIT_NEGATIVES):
                 failed.append(bookie)
         for bookie in failed:
             self._source.fail(bookie, self.id)
+        if unreadable and await self._source.await_reread(unreadable[0], self.id, entry_id):
+            return await self.read(entry_id)
         return None
 
     def _verified(self, entry_id: int, body: bytes) -> Copy | None:
@@ -241,6 +264,10 @@ class HeldLedger:
 
         await gather_bounded(write, range(self._confirmed + 1, metadata.last_entry_id + 1), WRITTEN_AT_ONCE)
         return failed
+
+
+class UnreadableEntry(ServiceUnavailable):
+    """The bookies that list an entry fail to read it."""
 
 
 class UnknownPassword(StreamStateError):

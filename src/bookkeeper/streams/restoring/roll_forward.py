@@ -69,7 +69,7 @@ async def roll_forward(
     """Roll the store forward if that is due, or wait for the client that does.
 
     Raises `MetadataError` while a bookie has not reported or does not respond. An operator can name bookies to go on
-    `without`, which also skips the streams whose password is unknown.
+    `without`, which also skips the streams whose password is unknown, and entries that stay unreadable.
     """
     driver, runtime = client.context.driver, client.context.runtime
     records = RestoreRecords(driver.unwrapped, await driver.instance_id())
@@ -86,7 +86,7 @@ async def roll_forward(
         for ledger_id in baseline.password_ledgers:
             with suppress(NoSuchLedger):
                 known.append((await driver.ledgers.read(ledger_id)).value.password or b"")
-        ledgers = HeldLedgers(client, bookies, [*dict.fromkeys(known)], without or ())
+        ledgers = HeldLedgers(client, bookies, [*dict.fromkeys(known)], without)
         ledgers.failed.update(without or ())
         await _Attempt(client, records, state, baseline, ledgers, without is not None).run()
     finally:

@@ -71,7 +71,7 @@ class KeyedPrograms:
         )
         self._keys = [b"", *(b"key %d" % number for number in range(rng.choice((2, 6, 14))))]
         self._padding, self._crash_chance = rng.choice((0, 0, 0, 150, 150, 8000)), rng.choice((0.0, 0.05, 0.2))
-        self._serials = count()
+        self._serials, self._records = count(), records
         self.checker = CompactionChecker(sim.cluster, sim.metadata, records, self._names, self.policy)
         sim.tap.entry_listeners.append(self.checker.contents.add)
         records.on_restore = partial(self.checker.restored, sim.history.is_deleted)
@@ -319,6 +319,19 @@ class KeyedPrograms:
         else:
             await namespace.delete(log.stream.name, lock_timeout=LOCK_SECONDS)
 
+    async def repeat_truncations(self, bk: BookKeeper) -> None:
+        """Repeat the truncations that a restore has undone. The other operator may take a name away meanwhile."""
+        for log in self._logs():
+            if log.undone_truncation is not None and self.checker.is_current(log, name := log.stream.name):
+                try:
+                    stream = await Stream.load(namespace_of(self._sim, bk).context, name)
+                    if self.checker.is_current(log, name):
+                        await stream.truncation().truncate(log.undone_truncation, discard=False)
+                        self._sim.world.sometimes("restore: a truncation is repeated")
+                except BookKeeperError:
+                    if self.checker.is_current(log, name):
+                        raise
+
     # --- after the faults ---
 
     def _logs(self) -> list[KeyedLog]:
@@ -344,6 +357,10 @@ class KeyedPrograms:
         namespace, delay = namespace_of(self._sim, bk), 1.5 if self.has_topic else 0.0  # a broker must set a timer
         policy = replace(self.policy, min_dirty_ratio=0.0, delete_retention=delay, grace=delay)
         self.checker.guards_grace = False
+        for name, stream in [*self._records.streams.items()]:
+            if name.rpartition(".restored-")[0] in self._names:  # it has the former policy
+                stream.doomed = True
+                await namespace.delete(name, lock_timeout=LOCK_SECONDS)
         for log in self._logs():
             log.unread = None
             await namespace.subscriptions(log.stream.name).delete(SUBSCRIBER)

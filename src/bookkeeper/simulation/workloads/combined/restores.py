@@ -25,16 +25,19 @@ from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
 from ....streams.restoring.baseline import summarise
+from ....streams.restoring.ledgers import UnreadableEntry
 from ....streams.restoring.roll_forward import absent_bookies, roll_forward
 from ....streams.segments.store import start_sequence_id
 from ....streams.stream import Stream
 from ....types import BookieId
+from ...checkers.adopted_ledgers import check_adopted
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
-from ..simulation import Simulation
+from ..simulation import Died, Simulation
 from ..streams.base import PATH, namespace_of
+from .keyed_streams import KeyedPrograms
 from .rotating_backups import RotatingBackups
 from .streams import URI, StreamPrograms
 
@@ -57,7 +60,9 @@ class Restorer:
         clients: Clients,
         replicas: NamedReplicaChecker,
         streams: StreamPrograms | None,
+        keyed: KeyedPrograms | None,
     ) -> None:
+        self._keyed = keyed
         self._sim, self._cluster, self._rng = sim, sim.cluster, sim.world.rng_for("restores")
         self._nemesis, self._clients, self._replicas, self._streams = nemesis, clients, replicas, streams
         self._versions = {
@@ -110,12 +115,18 @@ class Restorer:
                 self._nemesis.spawn(self._cluster.stop_bookie(name), f"stop {name}")
         if rng.random() < 0.3:  # an impatient operator
             self._clients.resume()
-        await sim.on(OPERATOR, self._roll_forward())
-        await sim.on(OPERATOR, self._resume_gc())
+        for step in (self._roll_forward, self._repeat_truncations, self._resume_gc):
+            await self._despite_crashes(step)
         sim.world.note(OPERATOR, "has resumed garbage collection")
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
         await asyncio.sleep(3)
+
+    async def _despite_crashes(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step until it completes. The faults that aim at compaction also hit a client that adopts a copy."""
+        while True:
+            with suppress(Died):
+                return await self._sim.on(OPERATOR, step())
 
     async def finish(self) -> None:
         """A bookie that the operator did not wait for reports the restore when it returns. Review that report too."""
@@ -195,13 +206,10 @@ class Restorer:
         def follow(topic: Table, key: str, record: Record | None) -> None:
             assert checkers is not None
             on_closed = self._sim.metadata.on_closed
-            if (
-                topic is Table.LEDGERS
-                and record
-                and STREAM_MARK.encode() in record.data
-                and key in store.records(Table.MARKS)
-            ):
-                self._sim.metadata.on_closed = None  # rolling forward keeps even a last replica, for repair
+            if topic is Table.LEDGERS and record and STREAM_MARK.encode() in record.data:
+                marked = key in store.records(Table.MARKS)
+                check = partial(check_adopted, self._sim.tap.promises, self._nemesis.damaged, marked=marked)
+                self._sim.metadata.on_closed = None if int(key) in deleted else check
             checkers(topic, key, record)
             self._sim.metadata.on_closed = on_closed
             if key.endswith("/roll-forward/state") and record is not None and b'"done":true' in record.data:
@@ -242,7 +250,7 @@ class Restorer:
 
     async def _roll_forward(self) -> None:
         """Repeat `metadata roll-forward` until it succeeds, and interrupt some attempts."""
-        cluster = self._cluster
+        cluster, forces = self._cluster, False
         while True:
             try:
                 async with cluster.client(cluster.client_runtime(OPERATOR)) as bk:
@@ -251,12 +259,25 @@ class Restorer:
                     gone = [each for each in map(cluster.bookie_id, self._nemesis.damaged) if each in absent]
                     async with asyncio.timeout(self._rng.random() * 0.5 if self._rng.random() < 0.5 else None):
                         # Its own task, since a failed task group would turn the timeout into a cancellation.
-                        return await asyncio.ensure_future(roll_forward(bk, without=gone or None))
+                        return await asyncio.ensure_future(roll_forward(bk, without=gone if gone or forces else None))
+            except UnreadableEntry:
+                self._sim.world.sometimes("restore: an entry is unreadable")
+                forces = bool(self._nemesis.damaged)
             except BookKeeperError as error:
                 self._sim.world.note(OPERATOR, f"cannot roll forward: {error}")
             except TimeoutError:
                 self._sim.world.sometimes("restore: rolling forward is interrupted")
             await asyncio.sleep(0.5)
+
+    async def _repeat_truncations(self) -> None:
+        """Truncate the keyed streams that have segments back whose ledgers were truncated and deleted."""
+
+        async def attempt(keyed: KeyedPrograms) -> None:
+            async with self._cluster.client(self._cluster.client_runtime(OPERATOR)) as bk:
+                await keyed.repeat_truncations(bk)
+
+        if self._keyed is not None:
+            await self._repeat("the truncation", partial(attempt, self._keyed))
 
     def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
         """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
