@@ -107,6 +107,8 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     _add_machines(rng, run)
     _add_draining(rng, run)
     _add_holes(rng, run)
+    if options.restoring and rng.random() < 0.4:
+        run.programs["sinks"] = 1
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings

@@ -97,13 +97,12 @@ class Restorer:
         if rng.random() < 0.7:
             await self._await_change([line.id for line in read_lines(backup) if isinstance(line, Ledger) and line.open])
         await asyncio.sleep(rng.uniform(0.02, 0.6) * seconds)
-        if self._nemesis.refilling():  # that would be a second loss of the same replicas
+        if not await self._await_refill():  # that would be a second loss of the same replicas
             return
         if rolled is not None:
             sim.world.sometimes("restore: the backup began during a roll")
         sim.world.note(OPERATOR, "restores the metadata")
-        self._clients.suspend()
-        self._replicas.suspended = self._nemesis.protected = True
+        self._replicas.suspended = True
         await sim.on(OPERATOR, self._restore(backup))
         sim.world.feature("restore")
         if self._rotating is not None:
@@ -121,6 +120,20 @@ class Restorer:
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
         await asyncio.sleep(3)
+
+    async def _await_refill(self) -> bool:
+        """Stop the clients and return True, unless a bookie keeps refilling. Only `--restoring` waits."""
+        if self._nemesis.refilling() and not self._sim.options.restoring:
+            return False
+        self._clients.suspend()
+        self._nemesis.protected = True
+        for _ in range(40):
+            if not self._nemesis.refilling():
+                return True
+            await asyncio.sleep(0.5)
+        self._nemesis.protected = False
+        self._clients.resume()
+        return False
 
     async def _despite_crashes(self, step: Callable[[], Awaitable[None]]) -> None:
         """Run a step until it completes. The faults that aim at compaction also hit a client that adopts a copy."""
