@@ -6,12 +6,14 @@ import pytest
 
 from bookkeeper import WritePolicy
 from bookkeeper.protocol.availability import decode_availability, encode_availability
+from bookkeeper.protocol.frames import DEFAULT_MAX_FRAME_SIZE
 from bookkeeper.streams.formats.codec import Compression
-from bookkeeper.streams.formats.entry import LARGEST_ENTRY, decode_entry
+from bookkeeper.streams.formats.entry import decode_entry, open_entry
 from bookkeeper.streams.formats.label import decode_label
 from bookkeeper.streams.formats.records import LARGEST_PAYLOAD
 from bookkeeper.streams.restoring.layout import as_bits, find_ensembles
-from bookkeeper.streams.writing.packing import EntryPacker
+from bookkeeper.streams.topics.configs import LARGEST_RECORD
+from bookkeeper.streams.writing.packing import EntryPacker, LargeRecord
 
 
 @pytest.mark.parametrize("compression", Compression)
@@ -28,14 +30,24 @@ async def test_the_label_ends_the_first_entry_and_recovery_skips_it(ns, compress
     assert decode_label(record, segment.ledger_id + 1) is None
 
 
-@pytest.mark.parametrize(("label_bytes", "entry"), [(4000, 0), (5000, 1)])
+@pytest.mark.parametrize(("label_bytes", "entry"), [(8000, 0), (9000, 1)])
 def test_a_label_that_does_not_fit_beside_the_largest_record_precedes_it(label_bytes, entry):
     packer = EntryPacker(1, WritePolicy(), 0)
     packer.label = label = b"L" * label_bytes
     entries, [run] = packer.add([bytes(LARGEST_PAYLOAD)], [1])
     assert run.first == (1, entry, 0)
     assert decode_entry(entries[0].payload)[-1].payload == label
-    assert all(len(each.payload) <= LARGEST_ENTRY for each in entries)
+    assert all(len(open_entry(each.payload)) <= 1 << 20 for each in entries), "the limit of release 0.2.0"
+
+
+@pytest.mark.parametrize("size", [LARGEST_PAYLOAD + 1, LARGEST_RECORD])
+def test_a_large_record_of_a_topic_keeps_the_first_position(size):
+    packer, rng = EntryPacker(1, WritePolicy(), 0), random.Random(0)
+    packer.label = label = rng.randbytes(170_000)
+    [entry], [run] = packer.add_encoded(LargeRecord(payload := rng.randbytes(size), 1, Compression.LZ4))
+    assert run.first == (1, 0, 0)
+    assert [each.payload for each in decode_entry(entry.payload)] == [payload, label]
+    assert len(entry.payload) < DEFAULT_MAX_FRAME_SIZE - 1000
 
 
 def test_derived_ensembles_name_every_surviving_replica_in_few_fragments():

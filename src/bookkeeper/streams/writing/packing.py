@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from ..dlsn import DLSN
 from ..errors import RecordTooLargeError
-from ..formats.codec import CODEC_BITS, Compression
+from ..formats.codec import CODEC_BITS, MAX_BODY_BYTES, Compression
 from ..formats.entry import HEADER as ENVELOPE
 from ..formats.entry import encode_entry, open_entry, producer_codec
 from ..formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
@@ -37,6 +37,12 @@ from ..formats.records import (
     encode_records,
 )
 from ..policies.writing import LARGEST_BODY, WritePolicy
+
+LABELLED_BODY = 1 << 20
+"""The limit on a first entry's records with their label, which is the most that releases up to 0.2.0 read."""
+
+LARGE_LABELLED_BODY = MAX_BODY_BYTES - (64 << 10)
+"""That limit for a `LargeRecord`. It leaves room in a frame for headers and for LZ4's worst case."""
 
 
 class Entry(NamedTuple):
@@ -175,11 +181,12 @@ class EntryPacker:
     @property
     def _room(self) -> int:
         """The most bytes of records in the current entry."""
-        return LARGEST_BODY - HEADER_SIZE - len(self.label) if self.label else LARGEST_BODY
+        return min(LABELLED_BODY - HEADER_SIZE - len(self.label), LARGEST_BODY) if self.label else LARGEST_BODY
 
     def _make_room(self, size: int) -> list[Entry]:
         """Give the label an entry of its own if it does not fit beside `size` bytes of records."""
-        return [self._numbered(encode_entry(b""), 0)] if self.label and size > self._room else []
+        room = LARGE_LABELLED_BODY - len(self.label) if size > HEADER_SIZE + LARGEST_PAYLOAD else self._room
+        return [self._numbered(encode_entry(b""), 0)] if self.label and size > room else []
 
     def add_sets(self, payloads: Sequence[bytes], txid: int) -> tuple[list[Entry], list[Run]]:
         """Pack records into DistributedLog record sets, one per entry. Return the entries and the record positions."""
