@@ -29,6 +29,7 @@ from bookkeeper.client.reads.replicas import Replicas, Reply
 from bookkeeper.client.wire.results import READ
 from bookkeeper.errors import BookKeeperError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
+from bookkeeper.metadata.backup_status import BackupStatus, publish_status
 from bookkeeper.metadata.formats.backup import Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
@@ -64,7 +65,7 @@ class Site:
 
     async def back_up(self, namespaces=("/ns",)):
         driver, self.backup = self.cluster.driver("w"), BytesIO()
-        header = Header(instance_id=await driver.admin.instance_id(), time_ms=0, layout=None)
+        header = Header(instance_id=await driver.admin.instance_id(), time_ms=self.runtime.wall_ms(), layout=None)
         await write_backup(driver, header, namespaces, self.backup)
 
     async def restore(self, kept=(), **options):
@@ -423,10 +424,11 @@ async def test_the_same_backup_can_be_restored_again(site):
 
 
 @simulated
-async def test_receipts_expire(site, monkeypatch):
+async def test_receipts_expire_except_the_latest_of_a_sink(site, monkeypatch):
     monkeypatch.setattr(receipts, "PERIOD_MS", 100)
     await site.publish(0, {"a": "0"})
-    for ledgers in (2, 1):
+    await site.publish(1, {"a": "1"})
+    for ledgers in (4, 3, 3):
         await site.ns.maintain()
         assert len(site.s.metadata.ledger_ids()) == ledgers
         await asyncio.sleep(20)
@@ -471,3 +473,42 @@ async def test_a_read_error_costs_a_segment_only_if_it_lasts_and_the_operator_fo
     with pytest.raises(MetadataError, match="cannot read entry 0 of ledger 1"):
         await site.admin.roll_forward()
     assert (await site.admin.roll_forward(force=True)).streams[0].gaps == gaps
+
+
+@pytest.mark.parametrize("is_newest", [False, True])
+@simulated
+async def test_commits_after_an_old_backup_come_back_or_are_reported(site, monkeypatch, is_newest):
+    monkeypatch.setattr(receipts, "PERIOD_MS", 100)
+    if is_newest:
+        now_ms = site.runtime.wall_ms()
+        await publish_status(site.cluster.driver("w"), "series", BackupStatus("w", "/", 1, now_ms, now_ms, 1))
+    await site.publish(0, {"a": "0"})
+    await site.publish(1, {"b": "1"})
+    await asyncio.sleep(20)
+    await site.ns.maintain()
+    await asyncio.sleep(GC_SECONDS)
+    await site.restore()
+    plan = await site.admin.plan_resume_gc()
+    assert (await site.publish(1, {"b": "1"})).already
+    assert await site.read("b") == "1"
+    if is_newest:
+        assert (await site.read("a"), plan.risks) == ("0", ())
+    else:
+        assert "staged ledgers that Spark may have committed: 0" in str(plan.report)
+        with pytest.raises(UnsafeOperationError, match="Spark may have committed"):
+            await site.admin.resume_gc(plan)
+
+
+@simulated
+async def test_adopted_streams_are_listed_with_the_ids_that_commits_name(site):
+    for name in ("idle", "parts/0", "parts/1", "former"):
+        await site.write(name, "x")
+    await site.back_up()
+    await site.ns.rename("former", "renamed")
+    async with site.ns.open_writer("busy", create=True) as writer:
+        await Topics(site.ns).adopt(["idle", "parts", "busy", "renamed"])
+        await writer.append(b"y")
+    before = dict(await Topics(site.ns).stored())
+    await site.recover()
+    assert (len(before), dict(await Topics(site.ns).stored())) == (4, before)
+    assert await site.read("renamed") == "x"

@@ -190,13 +190,10 @@ class Backups(Operations):
         risks = status.risks()
         if status.rolling and status.rolling.needs_review and not status.rolling.done:
             risks.append("streams lack their newest segments until `bookkeeper metadata roll-forward` has succeeded")
-        plan = ResumeGcPlan(
-            instance_id,
-            status.hold.value.time_ms,
-            tuple(risks),
-            status.id_warning,
-            await read_report(RestoreRecords(self._driver, instance_id)),
-        )
+        report = await read_report(RestoreRecords(self._driver, instance_id))
+        if report and report.may_lack_commits and report.unpublished:
+            risks.append(f"Spark may have committed {len(report.unpublished):,} staged ledgers that no stream has now")
+        plan = ResumeGcPlan(instance_id, status.hold.value.time_ms, tuple(risks), status.id_warning, report)
         return plan, status.hold.version
 
     async def _instance_id(self) -> str:

@@ -111,7 +111,7 @@ class CompactionChecker:
                 raise Violation(f"a reader of {name} skipped {row}")
 
     def restored(self, is_deleted: Callable[[int], bool]) -> None:
-        """Follow a restore of the metadata. It may undo truncations and compactions, and fill gaps with new segments."""
+        """Follow a restore of the metadata. It may undo truncations and compactions, and fill gaps with segments."""
         for stream, before in self._logs.items():
             if not stream.doomed:
                 self._check_restored(before)

@@ -239,15 +239,18 @@ class Publisher:
         context, every = self._context, [draft for some in drafts.values() for draft in some]
         policies = [*map(policy_of, label.streams)] or [await context.settings(name).policy() for name in drafts]
         label = replace(label, ledgers=await gather_bounded(describe, every, CHECKED_AT_ONCE))
+        pin = []
+        if label.sink and (marker := label.marker or label.follows):
+            pin = [path := sink_path(self._namespace, label.sink), decode_marker(marker.encode(), path).run]
         if policies:
             policy = max(policies, key=lambda each: context.ledgers_for(each).replication.ack_quorum)
-            async with context.receipts(policy).around(label):
+            async with context.receipts(policy).around(label, pin):
                 if operations:
                     await self._tree.commit(operations)
         elif operations:
             await self._tree.commit(operations)
             with suppress(BookKeeperError):  # an empty epoch needs no bookies, and can be repeated without harm
-                await context.receipts(await context.defaults.own_policy()).store(label)
+                await context.receipts(await context.defaults.own_policy()).store(label, pin)
 
     # --- one publish, by the owner of its streams ---
 

@@ -181,7 +181,7 @@ async def prepare_stream(context: NamespaceContext, lineage: Lineage) -> Stream:
         wanted[SCHEMA] = max(schemas, key=lambda each: len(each.versions)).to_json()
     if wanted != own:
         await NamespaceSettings(context.tree, context.path).put(wanted, stream=name)
-    if newest.topic_mark is not None and stream.records.topic_mark is None:
+    if lineage.topic_mark is not None and stream.records.topic_mark is None:
         with suppress(RecordExists):
-            await context.tree.create(stream.paths.topic, newest.topic_mark.encode("latin-1"))
+            await context.tree.create(stream.paths.topic, lineage.topic_mark.encode("latin-1"))
     return stream

@@ -49,6 +49,7 @@ class Baseline:
     """By ledger id, the paths of the records that mark staged ledgers as unpublished."""
     password_ledgers: list[int] = field(default_factory=list)
     """A stream's ledger for each password in use."""
+    time_ms: int = 0
 
 
 BASELINE_FORMAT = RecordFormat(Baseline, "summary of the backup", Style.COMPACT)
@@ -63,7 +64,7 @@ def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
     newest: set[int | None] | None = None
     for line in lines:
         if isinstance(line, Header):
-            baseline.first_id = line.first_id
+            baseline.first_id, baseline.time_ms = line.first_id, line.time_ms
         elif isinstance(line, Cluster):
             baseline.next_id = line.next_id
         elif isinstance(line, TreeNode) and (match := _RECEIPT.search(line.path)):

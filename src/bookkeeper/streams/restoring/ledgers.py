@@ -66,6 +66,8 @@ class HeldLedgers:
         self.may_miss_ledgers = len(self._optional) > 1
         """Whether all replicas of a ledger could be on bookies that may return."""
         self.failed: set[BookieId] = set()
+        self.gave_up = False
+        """Whether an entry has stayed unreadable."""
         self._known: dict[int, HeldLedger] = {}
 
     async def get(self, ledger_id: int) -> HeldLedger:
@@ -95,9 +97,11 @@ class HeldLedgers:
             )
         now = asyncio.get_running_loop().time()
         self._reread_until = self._reread_until or now + REREAD_SECONDS
-        if now < self._reread_until:
-            await asyncio.sleep(1)
-        return now < self._reread_until
+        if now >= self._reread_until:
+            self.gave_up = True
+            return False
+        await asyncio.sleep(1)
+        return True
 
 
 class HeldLedger:

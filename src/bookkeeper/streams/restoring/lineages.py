@@ -72,6 +72,11 @@ class Lineage:
         return f"{self.namespace}/{self.name}"
 
     @property
+    def topic_mark(self) -> str | None:
+        """The value that a broker stored when it adopted the stream. A writer that opened earlier does not know it."""
+        return next(filter(None, (each.stream.topic_mark for each in reversed(self.sightings))), None)
+
+    @property
     def side_name(self) -> str:
         return f"{self.name}.restored-{self.rank[1]}"
 

@@ -40,18 +40,25 @@ class RollForwardReport:
     left_over: tuple[int, ...]
     """The ledgers that still have no metadata: plain ledgers, and segments of Java or of releases up to 0.4.0."""
     unpublished: tuple[int, ...]
-    """The staged ledgers for which no commit was found. Bookies delete them."""
+    """The staged ledgers for which no commit was found. They are deleted once garbage collection resumes."""
     skipped_bookies: tuple[str, ...]
     """The bookies that were not waited for."""
+    may_lack_commits: bool = False
+    """Whether evidence of Spark's commits and offloads may be gone, because the backup is about a day old or older, or
+    rolling forward was forced. `unpublished` may then hold committed records."""
 
     def __str__(self) -> str:
         groups = defaultdict(list)
         for each in self.streams:
             groups[f"{'topic' if each.topic else 'stream'} {each.topic or each.name} in {each.namespace}"].append(each)
         lines = [line for title, streams in sorted(groups.items()) for line in _describe(title, streams)]
+        staged = "discarded: staged ledgers without a commit"
+        if self.may_lack_commits:
+            staged = "not restored: staged ledgers that Spark may have committed"
+            lines.append("may be missing: Spark's commits and offloads, if older than a day or skipped by --force")
         for ids, what in (
             (self.left_over, "not restored: plain ledgers, or segments of Java or of releases up to 0.4.0"),
-            (self.unpublished, "discarded: staged ledgers without a commit"),
+            (self.unpublished, staged),
             (self.skipped_bookies, "not examined: bookies"),
         ):
             if ids:

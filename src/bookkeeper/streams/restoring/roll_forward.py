@@ -41,6 +41,7 @@ from ..formats.label import Kind, Label
 from ..names.lock import LogLock
 from ..names.namespaces import CLUSTER, NamespaceSettings, bind, resolve
 from ..operations import Streams
+from ..segments import receipts
 from ..stream import Stream, rename_stream
 from .adoption import Adoption, prepare_stream
 from .baseline import BASELINE_FORMAT, Baseline
@@ -170,8 +171,13 @@ class _Attempt:
             tuple(each.id for each in ledgers if each.stored is None and each.id not in settled),
             tuple(sorted(found.drafts & settled - {each.id for label in committed for each in label.ledgers})),
             tuple(sorted(self._ledgers.failed)),
+            self._may_lack_receipts(),
         )
         await self._finish(report, settled, {path: new for path, each in topics.items() if (new := each.new_names())})
+
+    def _may_lack_receipts(self) -> bool:
+        age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)
+        return age_ms > receipts.certain_ms() or self._ledgers.may_miss_ledgers or self._ledgers.gave_up
 
     def _is_decided(self, label: Label) -> bool:
         """A namespace that the backup lacks may live in another store, and use a copy there."""
@@ -181,10 +187,11 @@ class _Attempt:
         await self._records.add_ids(SETTLED, settled)
         await self._records.put(REPORT, REPORT_FORMAT.encode(report))
         asked: list[str] = [each for each in self._ledgers.bookies if each not in self._ledgers.failed]
-        done = RollForwardState(self._state.value.hold_ms, True, bool(report.streams), [], asked, new_topics)
+        needs_review = bool(report.streams or (report.may_lack_commits and report.unpublished))
+        done = RollForwardState(self._state.value.hold_ms, True, needs_review, [], asked, new_topics)
         await self._records.advance(done, self._state.version)
         log.log(
-            logging.WARNING if report.streams else logging.INFO,
+            logging.WARNING if needs_review else logging.INFO,
             "rolled %d streams of the restored metadata forward; review `bookkeeper metadata roll-forward`",
             len(report.streams),
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,7 +11,8 @@ from typing import Any
 from ...metadata.walking import gather_bounded
 from ..names.namespaces import NamespaceSettings
 from ..operations import Streams
-from ..topics.catalog import CONCURRENT_STREAMS, Topics
+from ..topics.catalog import CONCURRENT_STREAMS, MAX_PARTITIONS, Topics
+from ..topics.errors import TopicLimitError
 from ..topics.topic import OFFSETS_TOPIC, State, Topic, described_topic
 from .lineages import Lineage
 
@@ -64,6 +66,11 @@ class RestoredTopics:
                 create = partial(self._create_partition, lineage.sightings[-1].stream.settings)
                 await gather_bounded(create, topic.streams, CONCURRENT_STREAMS)
                 stored = await self._topics.update(partial(_change, topic))
+        adopted = [each.name.removesuffix("/0") for each in self._lineages if each.topic_mark and not each.displaced]
+        if adopted:  # coordinators drop the commits of topics that are not listed
+            with suppress(TopicLimitError):
+                await self._topics._register(adopted, MAX_PARTITIONS)
+            stored = await self._topics.stored()
         return {stream: name for name, topic in stored.items() for stream in topic.streams}
 
     async def _create_partition(self, settings: Mapping[str, Any], name: str) -> None:

@@ -1,15 +1,17 @@
-"""Writes *receipts*: small ledgers that label a publish or an offload, for restores (spec streams §5.7).
+"""Writes *receipts*: small ledgers that label a publish, offload or adoption, for restores (spec streams §5.7).
 
-    <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created
+    <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created;
+                                                  for a sink, further lines with its marker's path and run
 
 The label is stored before the metadata transaction, and a second entry after it. So an acknowledged change has both,
-and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers.
+and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers,
+unless the newest rotating backup is older. Those of a sink's latest publish stay, so that a restore finds its marker.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -27,7 +29,8 @@ from ...errors import (
     RecordRefused,
     ServiceUnavailable,
 )
-from ...metadata.tree import RecordTree
+from ...metadata.backup_status import read_backup_summary
+from ...metadata.tree import Create, Delete, RecordTree
 from ...metadata.walking import gather_bounded
 from ..formats.label import COMMITTED, Label, LedgerLabel
 from .ledgers import StreamLedgers, marked_with
@@ -40,7 +43,14 @@ RECEIPT_KEY = "bookkeeper.stream.receipt"
 
 PERIOD_MS = 600_000
 KEPT_PERIODS = 144
+MAX_KEPT_PERIODS = 7 * KEPT_PERIODS
+"""The limit while backups fail, which must not fill the store."""
 DELETED_AT_ONCE = 32
+
+
+def certain_ms() -> int:
+    """Return the age of a backup up to which no later receipt has expired, with an hour's allowance for clocks."""
+    return (KEPT_PERIODS - 6) * PERIOD_MS
 
 
 class Receipts:
@@ -53,10 +63,13 @@ class Receipts:
         self._ledgers = ledgers.prioritised(True)  # an offload must be able to free full disks
 
     @asynccontextmanager
-    async def around(self, label: Label) -> AsyncIterator[None]:
-        """Store a receipt for the transaction that the block commits. Raises `ServiceUnavailable` if bookies fail."""
+    async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
+        """Store a receipt for the transaction that the block commits. Raises `ServiceUnavailable` if bookies fail.
+
+        - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
+        """
         try:
-            ledger = await self._create(label)
+            ledger = await self._create(label, pin)
             try:
                 own = LedgerLabel.of(ledger.metadata)
                 await ledger.append(replace(label, ledgers=[own, *label.ledgers]).as_entry())
@@ -69,9 +82,9 @@ class Receipts:
         except BKError as error:
             raise ServiceUnavailable(f"cannot store the receipt of a commit: {error}; repeat the call") from error
 
-    async def store(self, label: Label) -> None:
+    async def store(self, label: Label, pin: Sequence[str] = ()) -> None:
         """Store a receipt for a transaction that has succeeded."""
-        async with self.around(label):
+        async with self.around(label, pin):
             pass
 
     async def _quorums(self, label: Label) -> tuple[int, int]:
@@ -83,18 +96,18 @@ class Receipts:
         bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
         return min(wanted.write_quorum, bookies), min(wanted.ack_quorum, bookies)
 
-    async def _create(self, label: Label) -> LedgerWriter:
+    async def _create(self, label: Label, pin: Sequence[str]) -> LedgerWriter:
         ledgers = self._ledgers.for_receipts(RECEIPT_KEY, *await self._quorums(label))
         now = await self._ledgers.clock.bounds()
         period = f"{self._directory}/{min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS}"
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             with suppress(RecordExists, LedgerExistError):
-                await self._register(period, ledger_id)
+                await self._register(period, ledger_id, "\n".join([self._ledgers.mark, *pin]))
                 return await ledgers.create_marked(ledger_id)
 
-    async def _register(self, period: str, ledger_id: int) -> None:
-        create = partial(self._tree.create, f"{period}/{ledger_id}", self._ledgers.mark.encode())
+    async def _register(self, period: str, ledger_id: int, text: str) -> None:
+        create = partial(self._tree.create, f"{period}/{ledger_id}", text.encode())
         try:
             await create()
         except NoSuchRecord:
@@ -103,15 +116,19 @@ class Receipts:
             await create()
 
     async def expire(self, max_periods: int | None = None) -> None:
-        """Delete the receipts that are older than a day. Only logs a failure."""
+        """Delete the receipts that a restore no longer needs. Only logs a failure."""
         try:
             if not (periods := await self._numbers(self._directory)):
                 return
-            oldest = (await self._ledgers.clock.bounds()).earliest // PERIOD_MS - KEPT_PERIODS
-            if periods[0] >= oldest or await self._client.context.driver.gc_suspended():
+            now_ms, driver = (await self._ledgers.clock.bounds()).earliest, self._client.context.driver
+            oldest = now_ms // PERIOD_MS - KEPT_PERIODS
+            if periods[0] >= oldest or await driver.gc_suspended():
                 return
+            if (age := (await read_backup_summary(driver.unwrapped, now_ms)).age_seconds) is not None:
+                oldest = min(oldest, now_ms // PERIOD_MS - min(int(age * 1000) // PERIOD_MS + 3, MAX_KEPT_PERIODS))
+            delete = partial(self._delete, f"{self._directory}/{now_ms // PERIOD_MS}")
             for path in [f"{self._directory}/{each}" for each in periods if each < oldest][:max_periods]:
-                await gather_bounded(partial(self._delete, path), await self._numbers(path), DELETED_AT_ONCE)
+                await gather_bounded(partial(delete, path), await self._numbers(path), DELETED_AT_ONCE)
                 with suppress(RecordRefused):
                     await self._tree.delete(path)
         except BookKeeperError as error:
@@ -121,8 +138,16 @@ class Receipts:
         listing = await self._tree.children(path)
         return sorted(int(name) for name in (listing.names if listing else ()) if name.isdecimal())
 
-    async def _delete(self, period: str, ledger_id: int) -> None:
-        if (node := await self._tree.get(path := f"{period}/{ledger_id}")) is not None:
-            await self._ledgers.delete(ledger_id, marked_with(node.data))
+    async def _delete(self, current: str, period: str, ledger_id: int) -> None:
+        """Delete a receipt, or move a pinned one to the current period."""
+        if (node := await self._tree.get(path := f"{period}/{ledger_id}")) is None:
+            return
+        mark, *pin = node.data.split(b"\n")
+        if pin and (record := await self._tree.get(pin[0].decode(), fresh=True)) and pin[-1] in record.data:
+            await self._tree.make(current)
+            with suppress(RecordRefused):
+                await self._tree.commit([Delete(path), Create(f"{current}/{ledger_id}", node.data)])
+        else:
+            await self._ledgers.delete(ledger_id, marked_with(mark))
             with suppress(NoSuchRecord):
                 await self._tree.delete(path)

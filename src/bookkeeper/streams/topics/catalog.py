@@ -31,6 +31,7 @@ from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
 from ..rows.schema import SCHEMA
 from ..stream import Stream
+from .adoptions import store_adoptions
 from .configs import (
     LAGS,
     LEVELS,
@@ -224,6 +225,12 @@ class Topics:
 
         - `limit`: the maximum number of topics in the namespace that may be registered in this way.
         """
+        await self._register(names, limit, partial(store_adoptions, self._context))
+
+    async def _register(
+        self, names: Sequence[str], limit: int, before: Callable[[Sequence[str]], Awaitable[None]] | None = None
+    ) -> None:
+        """Like `adopt`, without a receipt. `before` gets each new topic's first stream before clients can see it."""
         stored = await self.stored()
         spare = max(limit - sum(topic.adopted for topic in stored.values()), 0)
         stale, found = await self._survey(stored, names if spare else [name for name in names if name in stored])
@@ -231,6 +238,8 @@ class Topics:
             await self.update(lambda topics: {n: None for n, old in stale.items() if _has_id(topics, old)})
         found_ids = await gather_bounded(self._identified, [*found.values()][:spare], CONCURRENT_STREAMS)
         if new := {topic.name: topic for topic in found_ids if topic is not None}:
+            if before is not None:
+                await before([topic.stream(0) for topic in new.values()])
             await self.update(lambda topics: {name: topic for name, topic in new.items() if name not in topics})
 
     async def _identified(self, topic: Topic) -> Topic | None:

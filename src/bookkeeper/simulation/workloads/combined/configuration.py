@@ -107,12 +107,16 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     _add_machines(rng, run)
     _add_draining(rng, run)
     _add_holes(rng, run)
+    _apply_options(rng, run, options)
+    return run
+
+
+def _apply_options(rng: random.Random, run: Configuration, options: Options) -> None:
     if options.restoring and rng.random() < 0.4:
         run.programs["sinks"] = 1
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings
-    return run
 
 
 def _draw_background(rng: random.Random) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class Restorer:
         clients: Clients,
         replicas: NamedReplicaChecker,
         streams: StreamPrograms | None,
-        keyed: KeyedPrograms | None,
+        keyed: KeyedPrograms | None = None,
     ) -> None:
         self._keyed = keyed
         self._sim, self._cluster, self._rng = sim, sim.cluster, sim.world.rng_for("restores")
