@@ -66,6 +66,7 @@ class RollForwardReport:
                 lines.append(f"{what}: {', '.join(map(str, ids[:SHOWN_IDS]))}{more}")
         lines.append(
             "not restored: deletions, truncations and changes of settings, ACLs, users and subscribers since the backup"
+            ", and new topics and streams without records"
         )
         return "\n".join(lines)
 
