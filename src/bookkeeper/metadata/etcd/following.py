@@ -53,7 +53,8 @@ class Follower:
     async def run(self) -> None:
         while await self._refresh():
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._moved.wait(), REFRESH_SECONDS)
+                async with asyncio.timeout(REFRESH_SECONDS):
+                    await self._moved.wait()
             await asyncio.sleep(RETRY_SECONDS)
             self._moved.clear()
 

@@ -68,7 +68,8 @@ class Keeper:
             self.on_round()
             is_busy = self._runtime.now() - self._changed_at < HURRY_SECONDS
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), BUSY_SECONDS if is_busy else IDLE_SECONDS)
+                async with asyncio.timeout(BUSY_SECONDS if is_busy else IDLE_SECONDS):
+                    await self._wake.wait()
 
     async def close(self) -> None:
         """Withdraw the node's report, and stop its member. Call this after `run` has been cancelled."""
