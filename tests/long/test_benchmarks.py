@@ -25,6 +25,7 @@ ARGUMENTS = {
     "pulsar": JAVA,
     "targets": f"{JAVA} {BASELINE} --scale 0.002",
     "cpu": f"{SHORT} {BASELINE} --only '100 B, 100'",
+    "tls": "--pairs 1 --scale 0.01",
     "cliffs": "--entries 500 --only default 2/2/2 down",
     "disk": "--seconds 0.3",
     "instances": SHORT,
