@@ -16,3 +16,6 @@ scrape_configs:
     # authorization: {credentials_file: /etc/prometheus/bookkeeper.token}
     # scheme: https
     # tls_config: {ca_file: ca.pem, cert_file: prometheus.pem, key_file: prometheus.key}
+    # For nodes with a join file, the targets are their status addresses, and a native profile is all three files:
+    # scheme: https
+    # tls_config: {ca_file: metrics.profile, cert_file: metrics.profile, key_file: metrics.profile}

@@ -6,12 +6,18 @@ import re
 import subprocess
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
+from bookkeeper import open_namespace
 from bookkeeper.autorecovery import daemon
+from bookkeeper.broker import Broker, BrokerConfiguration
+from bookkeeper.broker.metrics import serve_metrics
 from bookkeeper.errors import ConfigurationError
+from bookkeeper.metadata.backup_status import BackupStatus, publish_status
 from bookkeeper.runtime.ports import free_port
 from tests.support.bookie import bookie_config
 from tests.support.monitored import ONE_COPY, TWO_COPIES, fetch, findings, view
@@ -144,6 +150,21 @@ class Prometheus:
             await self.returns(f'ALERTS{{alertname="BookKeeper{name}", alertstate="firing"}}')
 
 
+async def used_broker(monitored):
+    """Start a broker, and pass a record through it to a consumer group."""
+    enter = monitored.held.enter_async_context
+    namespace = await enter(open_namespace("/streams", client=await monitored.client(), create=True))
+    settings = {"listeners": "PLAINTEXT://127.0.0.1:0", "metrics.address": "127.0.0.1:0"}
+    broker = await enter(Broker(namespace, BrokerConfiguration.from_mapping(settings)))
+    servers = {"bootstrap_servers": broker.bootstrap_servers}
+    async with AIOKafkaProducer(**servers) as producer:
+        await producer.send_and_wait("orders", b"record")
+    async with AIOKafkaConsumer("orders", group_id="billing", auto_offset_reset="earliest", **servers) as consumer:
+        await consumer.getone()
+        await consumer.commit()
+    return SimpleNamespace(url=f"http://{await enter(serve_metrics(broker))}")
+
+
 @pytest.mark.slow
 @pytest.mark.long
 async def test_the_dashboard_has_data_and_incidents_reach_alerts_and_console(monitored):
@@ -155,7 +176,9 @@ async def test_the_dashboard_has_data_and_incidents_reach_alerts_and_console(mon
     async with (await monitored.client()).create_ledger(**TWO_COPIES) as ledger:
         await ledger.append(b"entry")
     third = await monitored.bookie("b3", **secured)
-    prometheus = Prometheus(monitored, [first, second, third], token)
+    now, driver = monitored.runtime.wall_ms(), (await monitored.client()).context.driver.unwrapped
+    await publish_status(driver, "series", BackupStatus("host", "/backups", 1, now, now, 3600))
+    prometheus = Prometheus(monitored, [first, second, third, await used_broker(monitored)], token)
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$job", "bookkeeper").replace("$instance", ".*")
