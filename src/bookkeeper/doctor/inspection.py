@@ -15,6 +15,7 @@ from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, 
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.backup_status import read_backup_summary
 from ..metadata.bookie_records import BookieRecords
+from ..metadata.ca_status import read_ca_statuses
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
@@ -53,6 +54,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
         return snapshot
     if isinstance(driver, HasMembers) and isinstance(driver, HasQuota):
         snapshot.members, snapshot.space = await asyncio.gather(driver.check_members(), driver.check_space())
+        snapshot.cas = await read_ca_statuses(driver)
     snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value

@@ -14,6 +14,7 @@ from ..client.placement.topology import host_of
 from ..metadata.api import BookieServiceInfo
 from ..metadata.backup_status import BackupSummary
 from ..metadata.bookie_records import DiskReport
+from ..metadata.ca_status import CaStatus
 from ..metadata.members import Members
 from ..metadata.rebalance_status import RebalanceStatus
 from ..metadata.restores import HoldStatus
@@ -146,6 +147,8 @@ class Snapshot:
     restore: HoldStatus | None = None
     """The suspension of garbage collection after a restore of the metadata store, if one is in effect."""
     backups: BackupSummary = field(default_factory=BackupSummary)
+    cas: dict[str, CaStatus] = field(default_factory=dict)
+    """The CA of each machine that has a join file."""
     members: Members = field(default_factory=Members)
     space: list[Space] = field(default_factory=list)
     """The database of each etcd member that responds."""

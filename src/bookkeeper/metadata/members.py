@@ -16,6 +16,10 @@ class Members:
     """The error of each address in the URI that does not serve this cluster's metadata."""
     unstarted: tuple[str, ...] = ()
     """The peer URLs of the voting members that were added, but have never started."""
+    plaintext_peers: tuple[str, ...] = ()
+    """The peer URLs without TLS, if this client uses TLS."""
+    expiries: dict[str, int] = field(default_factory=dict)
+    """When the certificate that each address presents expires, in ms since 1970."""
 
 
 @runtime_checkable

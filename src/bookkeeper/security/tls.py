@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import re
@@ -133,6 +134,18 @@ def expiries(contexts: Iterable[TlsContext]) -> dict[str, int]:
         for path, expiry in context.expiries().items():
             found[path] = min(expiry, found.get(path, expiry))
     return found
+
+
+async def presented_expiry(client: TlsContext, host: str, port: int, timeout: float) -> int | None:
+    """Return when a server's certificate expires, in ms since 1970, or None if the handshake fails."""
+    try:
+        async with asyncio.timeout(timeout):
+            _, writer = await asyncio.open_connection(host, port, ssl=client.current())
+    except OSError:
+        return None
+    certificate = writer.get_extra_info("peercert")
+    writer.transport.abort()
+    return int(ssl.cert_time_to_seconds(certificate["notAfter"])) * 1000 if certificate else None
 
 
 def _build(options: TlsOptions, server: bool) -> tuple[ssl.SSLContext, dict[str, int]]:

@@ -22,6 +22,8 @@ WITHOUT_COMMAND = {
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
     "etcd-alarm",
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
+    "etcd-plaintext-peers", "etcd-certificate-expiry",  # tests/integration/test_external_etcd.py follows their advice
+    "ca-replacement",
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "space-held", "space-unreclaimed",  # tests/broker/test_space.py follows the commands of each holder

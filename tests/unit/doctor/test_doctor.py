@@ -31,6 +31,7 @@ from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.backup_status import BackupStatus, BackupSummary
 from bookkeeper.metadata.bookie_records import DiskReport
+from bookkeeper.metadata.ca_status import CaStatus
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.members import Members
 from bookkeeper.metadata.rebalance_status import RebalanceStatus
@@ -195,6 +196,9 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "etcd-filling": (replace(SOUND, space=[Space("a", 1, 1, 100), Space("b", 70, 1, 100)]), Severity.WARNING),
     "etcd-full": (replace(SOUND, space=[Space("a", 1, 1, 100, alarms=("NOSPACE",))]), Severity.DANGER),
     "etcd-alarm": (replace(SOUND, space=[Space("a", 1, 1, 100, alarms=("CORRUPT",))]), Severity.DANGER),
+    "etcd-plaintext-peers": (replace(SOUND, members=Members(plaintext_peers=("http://e:2380",))), Severity.WARNING),
+    "etcd-certificate-expiry": (replace(SOUND, members=Members(expiries={"e:2379": 101 * DAY_MS})), Severity.WARNING),
+    "ca-replacement": (replace(SOUND, cas={"b0": CaStatus("f0", False)}), Severity.NOTE),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

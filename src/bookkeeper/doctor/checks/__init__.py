@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, clocks, disks, ledgers, machines, members, quota, repair, settings
+from . import backups, bookies, clocks, disks, ledgers, machines, members, quota, repair, settings, tls
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
@@ -28,6 +28,9 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.handshake_failed,
     settings.ignored_security,
     bookies.certificate_expiry,
+    tls.etcd_certificate_expiry,
+    tls.etcd_plaintext_peers,
+    tls.ca_replacement,
     bookies.too_few_bookies,
     machines.too_few_machines,
     disks.refilling,

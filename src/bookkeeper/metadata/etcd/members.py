@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 from ...errors import MetadataError
 from ..members import Members
@@ -56,15 +57,19 @@ class MemberProbe:
         await self._open()
         errors = await asyncio.gather(*(self._read_error(host, instance_id) for host in self._connections))
         failures = {host: error for host, error in zip(self._connections, errors, strict=True) if error}
-        for connection in (each for host, each in self._connections.items() if host not in failures):
+        serving = {host: each for host, each in self._connections.items() if host not in failures}
+        times = await asyncio.gather(*map(_certificate_expiry, serving.values()))
+        expiries = {host: expiry for host, expiry in zip(serving, times, strict=True) if expiry is not None}
+        for connection in serving.values():
             try:
                 listed = await connection.call(MEMBER_LIST, {})
             except MetadataError:  # etcd 3.5.28 lists members only for its root user
                 continue
             voters = [member for member in listed.members if not member.is_learner]
             unstarted = sorted(",".join(member.peer_urls) for member in voters if not member.name)
-            return Members(len(voters), failures, tuple(unstarted))
-        return Members(None, failures)
+            plain = sorted(url for member in listed.members for url in member.peer_urls if url.startswith("http:"))
+            return Members(len(voters), failures, tuple(unstarted), tuple(plain) if connection.tls else (), expiries)
+        return Members(None, failures, expiries=expiries)
 
     async def _read_error(self, host: str, instance_id: str | None) -> str:
         """Return why a read fails, if it does. It is linearizable, so it fails at a member that is cut off or lags."""
@@ -79,3 +84,13 @@ class MemberProbe:
     async def close(self) -> None:
         for connection in self._connections.values():
             await connection.close()
+
+
+async def _certificate_expiry(connection: Connection) -> int | None:
+    """Return when a member's certificate expires. This takes a new handshake, because it may have been renewed."""
+    if connection.tls is None:
+        return None
+    from ...security.tls import presented_expiry
+
+    url = urlsplit(connection.url)
+    return await presented_expiry(connection.tls, url.hostname or "", url.port or 0, PROBE_SECONDS / 2)
