@@ -149,6 +149,8 @@ NOT_RUN = {
     "spark demo-pipeline",
     "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
     "cluster status, cluster invite, cluster refill, cluster retire, cluster recover",
+    "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
+    "profile revoke",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
     "bench stream read, bench stream tail",
     "it works on one bookie's settings, files or cookie, and reads no stream": "config check, config set, "

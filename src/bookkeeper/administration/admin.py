@@ -20,6 +20,7 @@ from ..errors import MetadataStoreError, NotInitialized
 from ..metadata import configured_service_uri, open_driver
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
+from ..security.profiles import ProfilePath, settings_of
 from .backup.operations import Backups
 from .bookies import Bookies
 from .cluster import Cluster
@@ -35,6 +36,7 @@ from .repair import Repairs
 def connect_admin(
     uri: str | None = None,
     *,
+    profile: ProfilePath | None = None,
     config: ServerConfiguration | None = None,
     metadata_only: bool = False,
     runtime: Runtime | None = None,
@@ -42,6 +44,7 @@ def connect_admin(
     """Connect to a cluster as its administrator. Use `async with`, or await the result and call `close` later.
 
     - `uri`: the metadata service URI. Defaults to `config.metadataServiceUri`.
+    - `profile`: a file from `bookkeeper profile create`, which supplies the URI and replaces `config`.
     - `config`: the bookies' settings, as from `ServerConfiguration.from_file("bk_server.conf")`. They supply
       autorecovery's credentials, the placement policy and the disk thresholds.
     - `metadata_only`: connect only to the metadata store, which need not hold a cluster, as before a restore. A missing
@@ -51,7 +54,7 @@ def connect_admin(
     Raises `ConfigurationError` for an invalid URI or setting, `MetadataUnavailableError` if the store is unreachable,
     and `NotFoundError` if it has no cluster.
     """
-    settings = config if config is not None else ServerConfiguration.from_mapping({})
+    settings = settings_of(ServerConfiguration, profile, config)
     if not isinstance(settings, ServerConfiguration):
         wrong_type("config", "a ServerConfiguration", settings)
 

@@ -84,6 +84,9 @@ SUBJECTS = {
             "Create a secure cluster that runs its own etcd, and add, retire and recover its machines.",
         ),
         "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
+        "profile": CommandInfo(
+            "profiles", "app", "Create, list and revoke the files that connect clients to a secure cluster."
+        ),
         "bookies": CommandInfo("bookies", "app", "List, assign and decommission the bookies of a cluster."),
         "repair": CommandInfo("repair", "app", "Pause, resume and inspect the re-replication of lost data."),
         "rebalance": CommandInfo(

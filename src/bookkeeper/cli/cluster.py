@@ -11,6 +11,7 @@ import typer
 
 from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE
 from ..errors import ConfigurationError
+from ..node import ca_replacement
 from ..node.join_file import JoinFile, check_host, loopback_address, require_driver
 from ..runtime import Runtime
 from .options import Commands, ForceOption, JsonOption, rate_option
@@ -147,6 +148,33 @@ def recover_command(
     _form(directory, lambda former: former.recover(own, backups or (), use_member=not backups_only))
     print_line(f"recovered. Start the node on {own.host} first, then the others, and refill those with empty disks.")
     print_line("Then finish the restore with `bookkeeper metadata resume-gc`.")
+
+
+@app.command("replace-ca")
+def replace_ca_command(
+    join: JoinOption,
+    out: OutOption = Path("new"),
+    finish: Annotated[bool, typer.Option("--finish", help="Make all machines drop the old CA.")] = False,
+) -> None:
+    """Write join files with a new CA. Once every machine has its own, run this again with one of them and --finish.
+
+    That shuts out all earlier join files and native profiles. Either step can be repeated after an interruption.
+    """
+    own = read_join(join)
+
+    async def main(runtime: Runtime) -> None:
+        async with ca_replacement.open_cluster(runtime, own) as cluster:
+            if finish:
+                await ca_replacement.finish(cluster, lambda hosts: print_line(f"waiting for {', '.join(hosts)}"))
+                print_line(f"all machines accept only the CA of {join}")
+                return
+            files = await ca_replacement.write_files(cluster, out)
+        print_line(f"wrote {', '.join(map(str, files))}. The old CA works until step 3.")
+        print_line("1. Copy each file over its machine's join file, with the same owner and mode.")
+        print_line(f"2. Renew each native profile: bookkeeper profile create NAME --replace --join {files[0]}")
+        print_line(f"3. bookkeeper cluster replace-ca --finish --join {files[0]}")
+
+    execute(main)
 
 
 def read_join(path: Path) -> JoinFile:

@@ -61,6 +61,7 @@ from ..protocol.messages import (
 )
 from ..runtime import Runtime, TaskScope
 from ..runtime.real import RealRuntime
+from ..security.profiles import ProfilePath, settings_of
 from ..types import MAX_LEDGER_ID, BookieId, DigestType, LedgerState, Quorums, WriteFlag
 from .arguments import (
     LedgerShape,
@@ -115,6 +116,7 @@ W = TypeVar("W", LedgerWriter, LedgerAdvWriter)
 def connect(
     uri: str | None = None,
     *,
+    profile: ProfilePath | None = None,
     config: ClientConfiguration | None = None,
     runtime: Runtime | None = None,
     driver: MetadataDriver | None = None,
@@ -125,6 +127,7 @@ def connect(
     network I/O.
 
     - `uri`: for example `zk://host:2181/ledgers` or `sqlite:///path/meta.db`. Defaults to `config.metadataServiceUri`.
+    - `profile`: a file from `bookkeeper profile create`, which supplies the URI and replaces `config`.
     - `config`: client settings, such as timeouts, limits and placement.
     - `runtime`: clock, network and disk. Tests pass a simulated one.
     - `driver`: an unopened metadata driver to use instead of `uri`.
@@ -133,7 +136,7 @@ def connect(
     the store fails or does not respond within `metadataTimeoutSec`; call `connect` again to retry.
     """
     runtime = runtime if runtime is not None else RealRuntime()
-    config = config if config is not None else ClientConfiguration.from_mapping({})
+    config = settings_of(ClientConfiguration, profile, config)
     name = uri if uri is not None else "(given as a driver)"
     if config.allocatorPoolingPolicy == "PooledDirect" and "allocatorPoolingPolicy" in config.model_fields_set:
         runtime.keep_freed_memory()

@@ -88,9 +88,13 @@ class ClusterCa:
     def _bridges(self) -> list[x509.Certificate]:
         return self._identity.certificates[1:]
 
+    @property
+    def has_predecessor(self) -> bool:
+        return bool(self._bridges)
+
     def succeeds(self, other: x509.Certificate) -> bool:
         """Return whether this CA is a direct successor of the CA with that certificate."""
-        return bool(self._bridges) and is_signed_by(self._bridges[0], other)
+        return self.has_predecessor and is_signed_by(self._bridges[0], other)
 
     def issue_node(self, address: str, days: float = NODE_DAYS) -> Identity:
         """Issue a certificate for all servers and clients of the machine at `address`."""

@@ -9,6 +9,8 @@ from typing import Any
 from ..config import BOOKIE_KEYS, ServerConfiguration
 from ..errors import ConfigurationError
 from ..properties import Properties, read_text
+from ..security.profiles import warn_if_shared
+from ..tls_files import PROFILE_HEADER
 from .security import ignored_security_settings
 
 NODE_HEADER = "# Written at every start of the node. To change a setting, use its --conf or --set."
@@ -29,6 +31,8 @@ class SettingsSources:
         self.text = read_text(self.path) if self.path else ""
         file = Properties(os.environ).parse(self.text, self.path)
         self.file = file.values()
+        if self.path and PROFILE_HEADER in self.text:
+            warn_if_shared(self.path)
         self.properties = file.overridden(ServerConfiguration.environment_definitions(os.environ))
         self.values = self.properties.values()
         self._checked = False

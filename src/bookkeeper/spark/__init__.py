@@ -88,11 +88,14 @@ def lag(namespace: str, progress: Mapping[str, Any], **options: Any) -> dict[str
     - `progress`: `query.lastProgress`, or `event.progress` in a `StreamingQueryListener`.
     - `options`: client settings (`bk.*`) and `metadataTimeout`.
     """
+    from .option_table import OptionValues
     from .options import ReadOptions
+    from .profiles import uri_of
     from .session import namespace_session
     from .streaming.lag import records_behind
 
-    parsed = ReadOptions.parse({"uri": namespace, "ledgers": "all", **_as_text(options)})
+    given = {"uri": namespace, "ledgers": "all", **_as_text(options)}
+    parsed = ReadOptions.parse(given | {"uri": uri_of(OptionValues(given), namespace=True)})
     with namespace_session(parsed.uri, parsed.configuration(), parsed.metadata_timeout) as connected:
         return connected.run(records_behind(connected.client, progress))
 

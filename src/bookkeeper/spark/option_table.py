@@ -75,7 +75,9 @@ class Section(NamedTuple):
 
 SECTIONS = (
     Section("All reads and writes", Operation.READS | Operation.WRITES, "", {
-        "uri": (TEXT, "", "Required. For streams and topics the namespace URI, for ledgers the metadata service URI"),
+        "uri": (TEXT, "", "For streams and topics the namespace URI, for ledgers the metadata service URI. Required "
+                "without `profile`; with it, a namespace's path suffices, and the default is `/streams`"),
+        "profile": (TEXT, None, "Path of a [profile](security.md#profiles) on the driver and the executors"),
         "metadataTimeout": (DURATION, "30s", "Timeout for connecting to the metadata service"),
         CLIENT: (TEXT, None, "Any client [setting](settings.md), such as `bk.speculativeReadTimeout`"),
     }),

@@ -13,6 +13,7 @@ from ..security.secret_files import read_secret
 from ..types import MAX_LEDGER_ID
 from .errors import OptionError
 from .option_table import CLIENT, METADATA, Operation, OptionValues, suggestion
+from .profiles import locate, uri_of
 from .where import EVERYWHERE, Where
 
 if TYPE_CHECKING:
@@ -132,9 +133,9 @@ class ReadOptions:
         return replace(parsed, where=Where.parse(given["where"])) if "where" in given else parsed
 
     @classmethod
-    def common(cls, given: OptionValues, default: Selection = ALL_LEDGERS) -> ReadOptions:
+    def common(cls, given: OptionValues, default: Selection = ALL_LEDGERS, *, namespace: bool = False) -> ReadOptions:
         """Parse the read options except `columns` and `where`, which depend on what is read. Raises `OptionError`."""
-        if not given["uri"].strip():
+        if not (uri := uri_of(given, namespace=namespace)):
             raise OptionError(
                 "the option uri is missing: set it to the metadata service URI, such as "
                 "zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db"
@@ -148,7 +149,7 @@ class ReadOptions:
         passwords, as_admin = _passwords(given)
         per_task = "targetPartitionBytes" in given or "maxBytesPerSecond" in given  # more tasks would defeat them
         parsed = cls(
-            uri=given["uri"].strip(),
+            uri=uri,
             selection=default if selection.empty else selection,
             entries_from=given["entriesFrom"],
             entries_to=given["entriesTo"],
@@ -200,8 +201,12 @@ class ReadOptions:
 def client_configuration(settings: Mapping[str, str]) -> ClientConfiguration:
     """Build a client configuration from `bk.*` settings. Raises `OptionError`."""
     from ..config import ClientConfiguration  # slow, and many of Spark's processes only parse options
+    from ..security.profiles import load_profile
 
     try:
+        if profile := settings.get("profileFile"):
+            path = locate(profile)
+            return load_profile(ClientConfiguration, path, **{**settings, "profileFile": path})
         return ClientConfiguration.from_mapping(dict(settings), source="bk.*")
     except ConfigurationError as error:
         raise OptionError(str(error)) from error
@@ -209,7 +214,8 @@ def client_configuration(settings: Mapping[str, str]) -> ClientConfiguration:
 
 def client_settings(given: OptionValues) -> dict[str, str]:
     """Return the `bk.*` options under the exact names of their settings. Raises `OptionError` for an unknown one."""
-    if not (options := given.prefixed(CLIENT)):
+    profile = {"profileFile": locate(given["profile"])} if "profile" in given else {}
+    if not (options := given.prefixed(CLIENT) | profile):
         return {}
     from ..config import ClientConfiguration
 

@@ -13,10 +13,12 @@ from ..config import ClientConfiguration
 from ..errors import ConfigurationError, NamespaceNotBoundError, StreamConflictError
 from ..metadata import open_driver
 from ..metadata.tree import RecordTree, check_path
+from ..metadata.uri import configured_service_uri
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
+from ..security.profiles import ProfilePath, settings_of
 from .formats.binding import Binding, decode_binding, encode_binding
-from .names.address import parse_namespace
+from .names.address import namespace_address, parse_namespace
 from .names.cluster import check_cluster, current_uri
 from .names.namespaces import bind, resolve
 from .namespace import Namespace
@@ -32,6 +34,7 @@ def open_namespace(
     ledgers: str | None = None,
     replication: Replication | None = None,
     client_id: str | None = None,
+    profile: ProfilePath | None = None,
     config: ClientConfiguration | None = None,
     runtime: Runtime | None = None,
 ) -> Opening[Namespace]:
@@ -46,11 +49,16 @@ def open_namespace(
     - `replication`: the quorums of new segments and the password of all segments. Default: the stored policies, else
       3/3/2.
     - `client_id`: the owner name that other clients see. Default: the host name.
+    - `profile`: a file from `bookkeeper profile create`, which replaces `config`. `where` can then be a path.
     - `config`: settings for the new client and for the connection to the namespace's store.
 
     Raises `ConfigurationError`, also for a client of another cluster; `NamespaceNotBoundError`, `StreamMetadataError`,
     and connection errors.
     """
+    if profile is not None:
+        config = settings_of(ClientConfiguration, profile, config)
+        if client is None and where.startswith("/"):
+            where = namespace_address(configured_service_uri(config), where)
     return Opening(
         _open(where, client, create, ledgers, replication, client_id, config, runtime or RealRuntime()),
         "open_namespace",

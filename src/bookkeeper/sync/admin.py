@@ -11,6 +11,7 @@ from ..config import ServerConfiguration
 from ..errors import ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopThread
+from ..security.profiles import ProfilePath
 from .blocking import Blocking, ClosedAtExit
 from .client import BookKeeper
 from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Rebalancing, Repairs
@@ -19,6 +20,7 @@ from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Re
 def connect_admin(
     uri: str | None = None,
     *,
+    profile: ProfilePath | None = None,
     config: ServerConfiguration | None = None,
     metadata_only: bool = False,
     runtime: Runtime | None = None,
@@ -28,7 +30,7 @@ def connect_admin(
 
     Arguments and errors are those of `bookkeeper.connect_admin`. Raises `TimeoutError` after `timeout` seconds.
     """
-    opening = open_admin(uri, config=config, metadata_only=metadata_only, runtime=runtime)
+    opening = open_admin(uri, profile=profile, config=config, metadata_only=metadata_only, runtime=runtime)
     thread, admin = LoopThread("bookkeeper-sync"), Admin.__new__(Admin)
     try:
         admin._wrap(Blocking(thread)._call(opening, timeout), thread, None)

@@ -13,6 +13,7 @@ from ..errors import ClientClosedError
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopThread
+from ..security.profiles import ProfilePath
 from ..types import DigestType
 from .blocking import Blocking, ClosedAtExit
 from .derived import BookKeeperCalls
@@ -23,6 +24,7 @@ from .operations import Start
 def connect(
     uri: str | None = None,
     *,
+    profile: ProfilePath | None = None,
     config: ClientConfiguration | None = None,
     runtime: Runtime | None = None,
     driver: MetadataDriver | None = None,
@@ -35,7 +37,7 @@ def connect(
     thread = LoopThread("bookkeeper-sync")
 
     async def start() -> aio.BookKeeper:
-        return await aio.connect(uri, config=config, runtime=runtime, driver=driver)
+        return await aio.connect(uri, profile=profile, config=config, runtime=runtime, driver=driver)
 
     try:
         return BookKeeper(Blocking(thread)._call(start(), timeout), thread)

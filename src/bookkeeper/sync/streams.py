@@ -42,6 +42,7 @@ from ..config import ClientConfiguration
 from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopEnded, LoopThread
+from ..security.profiles import ProfilePath
 from ..streams.dlsn import DLSN
 from ..streams.reading.reader import check_count
 from ..streams.reading.records import RecordBatch
@@ -82,6 +83,7 @@ def open_namespace(
     ledgers: str | None = None,
     replication: Replication | None = None,
     client_id: str | None = None,
+    profile: ProfilePath | None = None,
     config: ClientConfiguration | None = None,
     runtime: Runtime | None = None,
     timeout: float | None = None,
@@ -101,6 +103,7 @@ def open_namespace(
             ledgers=ledgers,
             replication=replication,
             client_id=client_id,
+            profile=profile,
             config=config,
             runtime=runtime,
         )

@@ -6,9 +6,8 @@ import pytest
 from typer.testing import CliRunner
 
 from bookkeeper.cli.app import app
-from bookkeeper.cli.spark.common import _uri_of_path
 from bookkeeper.spark.session import close_idle
-from bookkeeper.streams.names.address import parse_namespace
+from bookkeeper.streams.names.address import namespace_address, parse_namespace
 from bookkeeper.testing import EmbeddedCluster
 
 
@@ -23,7 +22,7 @@ from bookkeeper.testing import EmbeddedCluster
     ],
 )
 def test_a_path_is_in_the_store_of_the_cluster(cluster, store):
-    address = parse_namespace(_uri_of_path(cluster, "/x+y"))
+    address = parse_namespace(namespace_address(cluster, "/x+y"))
     assert (address.store, address.path) == (store, "/x+y")
 
 

@@ -8,14 +8,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
-from urllib.parse import quote
 
 import typer
 from rich.progress import TextColumn
 
 from ...errors import ConfigurationError
-from ...metadata.uri import parse_service_uri
 from ...spark.launch import require_packages, spark_session
+from ...streams.names.address import namespace_address
 from ..options import JsonOption, pairs
 from ..output import (
     cli_errors,
@@ -175,14 +174,14 @@ def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[s
     Raises `ConfigurationError` if the namespace is bound to another cluster than the selected one.
     """
     if namespace.startswith("/"):
-        namespace = _uri_of_path(store.cluster.target(), namespace)
+        namespace = namespace_address(store.cluster.target(), namespace)
     elif not store.cluster.explicit:
         return namespace
     from ...administration.admin import Admin
     from ...spark.options import ReadOptions
     from ...spark.session import namespace_session, session_once
 
-    settings = {key: value for key, value in options.items() if key.lower().startswith("bk.")}
+    settings = {key: value for key, value in options.items() if key.lower().startswith(("bk.", "profile"))}
     named = ReadOptions.parse({**settings, "uri": store.cluster.target(), "ledgers": "all"})
     how = (named.configuration(), named.metadata_timeout)
     with session_once(named.uri, *how) as cluster, namespace_session(namespace, *how) as streams:
@@ -194,14 +193,6 @@ def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[s
                 "correct --namespace or the cluster; nothing was changed"
             )
     return namespace
-
-
-def _uri_of_path(cluster_uri: str, path: str) -> str:
-    store = parse_service_uri(cluster_uri)
-    if store.scheme in ("etcd", "sqlite"):
-        location = store.text.partition("://")[2]
-        return f"distributedlog-{store.scheme}://{location}{'&' if '?' in location else '?'}namespace={quote(path)}"
-    return f"distributedlog{'-memory' if store.scheme == 'memory' else ''}://{';'.join(store.hosts)}{path}"
 
 
 def storage(conf: list[str] | None) -> AbstractContextManager[None]:

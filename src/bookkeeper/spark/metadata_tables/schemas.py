@@ -111,7 +111,8 @@ class TableOptions:
         name = given["table"]
         operation = Operation.LEDGER_TABLE if name in ("ledgers", "fragments") else Operation.OTHER_TABLE
         given.validate(operation, f"not supported with table={name}")
-        parsed = cls(name, ReadOptions.common(given), tuple(TABLES[name]))
+        reads = ReadOptions.common(given, namespace=name in ("streams", "segments", "sinks"))
+        parsed = cls(name, reads, tuple(TABLES[name]))
         return parsed.with_columns(given["columns"]) if "columns" in given else parsed
 
     def with_columns(self, names: tuple[str, ...]) -> Self:

@@ -121,7 +121,7 @@ class StreamOptions:
         if kind == STREAMS:
             operations = {None: Operation.STREAMS, True: Operation.STREAM_QUERY, False: Operation.STREAM_BATCH}
             given.validate(operations[streaming])
-            reads, names = ReadOptions.common(given), _names(given)
+            reads, names = ReadOptions.common(given, namespace=True), _names(given)
             columns, every = _columns(options)
         else:
             reads = ReadOptions.parse(options, Operation.LEDGER_QUERY)

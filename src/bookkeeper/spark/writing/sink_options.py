@@ -15,6 +15,7 @@ from ...streams.topics.topic import check_topic_name
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import client_configuration, client_settings
+from ..profiles import uri_of
 
 if TYPE_CHECKING:
     from ...config import ClientConfiguration
@@ -105,14 +106,14 @@ class SinkOptions:
         given = OptionValues(options, write=True)
         delivery = Delivery(given["delivery"])
         given.validate(Operation[delivery.name])
-        if not given["uri"].strip():
+        if not (uri := uri_of(given, namespace=True)):
             raise OptionError(
                 "the option uri is missing: set it to the namespace URI, such as distributedlog://host:2181/orders"
             )
         sink_id, epoch = _identity(given, streaming=streaming)
         compression = Compression[given["compression"].upper()]
         parsed = cls(
-            uri=given["uri"].strip(),
+            uri=uri,
             stream=_target(given),
             to_topics="topic" in given,
             sink_id=sink_id,

@@ -14,7 +14,7 @@ Java supports the first two.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from ...errors import ConfigurationError
 from ...metadata.tree import check_path
@@ -60,6 +60,15 @@ def parse_namespace(text: str) -> NamespaceAddress:
         return _in_tree(text.strip(), backend or "bk", rest)
     except ConfigurationError as error:
         raise wrong(str(error)) from None
+
+
+def namespace_address(cluster_uri: str, path: str) -> str:
+    """Return the address of the namespace at `path` in a cluster's own store. Raises `ConfigurationError`."""
+    store = parse_service_uri(cluster_uri)
+    if store.scheme in ("etcd", "sqlite"):
+        location = store.text.partition("://")[2]
+        return f"distributedlog-{store.scheme}://{location}{'&' if '?' in location else '?'}namespace={quote(path)}"
+    return f"distributedlog{'-memory' if store.scheme == 'memory' else ''}://{';'.join(store.hosts)}{path}"
 
 
 def _in_query(text: str, backend: str, rest: str) -> NamespaceAddress:

@@ -22,7 +22,7 @@ from ...errors import JobError, plain_errors
 from ...typed import spark_type, stored_type
 from .records import data_columns
 
-_READING = ("uri", "metadatatimeout")
+_READING = ("uri", "profile", "metadatatimeout")
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,85 @@
+"""The files that connect a client to a secure cluster: our own profile, and the formats of Kafka's clients."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from ..config import StoreSettings
+from ..errors import ConfigurationError
+from ..properties import escape, read_text
+from ..tls_files import PROFILE_HEADER
+from .secret_files import require_private
+
+if TYPE_CHECKING:
+    from .cluster_ca import ClusterCa
+
+log = logging.getLogger(__name__)
+
+S = TypeVar("S", bound=StoreSettings)
+
+ProfilePath = str | os.PathLike[str]
+
+
+def native_profile(name: str, uri: str, ca: ClusterCa) -> bytes:
+    """Return a profile with a new key. Tools such as curl can also use it as a PEM file."""
+    identity = ca.issue_client(name)
+    notice = f"# {name}: a secret that gives full access to the cluster's data. Further settings may be added."
+    text = f"{PROFILE_HEADER}\n{notice}\nmetadataServiceUri={escape(uri)}\n\n"
+    return text.encode() + identity.key + identity.chain + ca.pem
+
+
+def kafka_profile(stem: Path, servers: str, user: str, password: str, ca: bytes) -> dict[Path, bytes]:
+    """Return the files of a Kafka profile. The user and the password must need no quoting."""
+    ca_file = Path(f"{stem}.ca.crt")
+    shared = {"bootstrap.servers": servers, "security.protocol": "SASL_SSL", "sasl.mechanism": "SCRAM-SHA-512"}
+    module = "org.apache.kafka.common.security.scram.ScramLoginModule"
+    java = shared | {
+        "sasl.jaas.config": f'{module} required username="{user}" password="{password}";',
+        "ssl.truststore.type": "PEM",
+        "ssl.truststore.certificates": ca.decode().replace("\n", "\\n"),
+    }
+    librdkafka = shared | {"sasl.username": user, "sasl.password": password}
+    return {
+        Path(f"{stem}.java.properties"): _lines(java),
+        Path(f"{stem}.librdkafka.json"): json.dumps(librdkafka | {"ssl.ca.pem": ca.decode()}, indent=2).encode(),
+        # This format has no escapes, so it cannot hold a certificate.
+        Path(f"{stem}.librdkafka.properties"): _lines(librdkafka | {"ssl.ca.location": str(ca_file.absolute())}),
+        ca_file: ca,
+    }
+
+
+def _lines(settings: dict[str, str]) -> bytes:
+    return os.fsencode("".join(f"{key}={value}\n" for key, value in settings.items()))
+
+
+def load_profile(kind: type[S], path: ProfilePath, /, **overrides: str) -> S:
+    """Return the settings of a profile. Raises `ConfigurationError`, also for any other kind of file."""
+    text = read_text(Path(path))
+    if PROFILE_HEADER not in text:
+        raise ConfigurationError(f"{path} is not a profile: use the NAME.profile of `bookkeeper profile create NAME`")
+    return kind.from_file(Path(path), text=text, environ=None, **overrides)
+
+
+def settings_of(kind: type[S], profile: ProfilePath | None, config: S | None) -> S:
+    """Return the settings that the arguments `profile` and `config` of a connection select."""
+    if profile is None:
+        return config if config is not None else kind.from_mapping({})
+    if config is not None:
+        raise ConfigurationError(
+            f"pass either profile or config; {kind.__name__}.from_file(profile, KEY=VALUE) combines the two"
+        )
+    settings = load_profile(kind, profile)
+    warn_if_shared(Path(profile))
+    return settings
+
+
+def warn_if_shared(profile: Path) -> None:
+    """Log if other users can read a profile. That is no error, because platforms often mount files that way."""
+    try:
+        require_private(profile, "profile")
+    except ConfigurationError as error:
+        log.warning("%s", error)
