@@ -152,6 +152,16 @@ async def test_the_first_writer_gets_later_segments_and_new_streams_back(site):
 
 
 @simulated
+async def test_healthy_bookies_cause_neither_a_timeout_nor_a_repair(site):
+    await site.write("a", "xy")
+    await site.restore()
+    began = site.runtime.now()
+    assert (await site.admin.roll_forward()).streams[0].records == 2
+    assert site.runtime.now() - began < site.bk.context.bookies.read_timeout
+    assert not [each async for each in site.cluster.driver("w").underreplication.list()]
+
+
+@simulated
 async def test_the_option_turns_it_off(site):
     await site.write("a", "x")
     await site.restore(roll_forward=False)

@@ -37,7 +37,7 @@ from ...errors import (
 from ...protocol.batches import ReadResults
 from ...protocol.codec import decode_read_responses, split_acks
 from ...protocol.frames import FrameSplitter
-from ...protocol.messages import AddResponse, ReadResponse, Request, Response, Status
+from ...protocol.messages import AddResponse, Operation, ReadResponse, Request, Response, Status
 from ...runtime import guarded
 from ...types import BookieId
 from .add_channel import AddRoute, deliver_acks
@@ -105,6 +105,8 @@ class Connection(asyncio.Protocol):
         self._timeouts: tuple[int, int] | None = None  # ticks of the first and last since anything was received
         self._requests: dict[int, PendingRequest] = {}
         """The requests in flight, by transaction or request id, in order of sending."""
+        self._add_requests: set[int] = set()
+        """The keys of the adds among `_requests`. They have no route, so `split_acks` would drop their responses."""
         self._attempt: Attempt | None = Attempt(  # set while connecting
             dialer.tasks.spawn(self._open(), name=f"connect {bookie}"),
             self._clock.deadline(dialer.config.clientConnectTimeoutMillis / 1000),
@@ -263,6 +265,8 @@ class Connection(asyncio.Protocol):
 
     def _register(self, key: int, operation: int, deadline: float, done: OnReply) -> None:
         self._requests[key] = PendingRequest(operation, self._clock.tick, deadline, done)
+        if operation == Operation.ADD_ENTRY:
+            self._add_requests.add(key)
 
     def _sent(self, call: ReadCall) -> None:
         """Start the timeout of a call's reads."""
@@ -380,10 +384,14 @@ class Connection(asyncio.Protocol):
             self._progress.received_bytes = True
             if bodies:
                 self._progress.received_message = True
-            acks, others = split_acks(self.version, bodies)
-            deliver_acks(self.routes, acks)
-            if others:
-                self._responses_received(others)
+            if self._add_requests:
+                self._responses_received(bodies)
+                self._add_requests.intersection_update(self._requests)
+            else:
+                acks, others = split_acks(self.version, bodies)
+                deliver_acks(self.routes, acks)
+                if others:
+                    self._responses_received(others)
             if self._splitter.error is not None:
                 raise self._splitter.error
         except ProtocolError as error:
@@ -413,8 +421,7 @@ class Connection(asyncio.Protocol):
         return bodies
 
     def _responses_received(self, bodies: list[bytes]) -> None:
-        """Decode responses and deliver them in batches, one per `ReadCall` or ledger. Raises `ProtocolError`. The
-        caller has already taken out the acknowledgements of successful adds."""
+        """Decode responses and deliver them in batches, one per `ReadCall` or ledger. Raises `ProtocolError`."""
         at = 0
         try:
             while at < len(bodies) and self.state is not ConnectionState.CLOSED:

@@ -115,6 +115,19 @@ async def test_adds_are_acknowledged_together(cluster: FakeCluster, version: int
         assert bookie.accepted == 1
 
 
+async def test_an_add_sent_as_a_request_is_acknowledged_beside_a_channel(cluster: FakeCluster) -> None:
+    bookie, sink = cluster.bookies[0], Sink()
+    async with pool(cluster) as client:
+        channel = client.open_add_channel(bookie.id, 7, sink, version=V3)
+        send(channel, sink, 0, 1)
+        response = await client.request(bookie.id, AddRequest(7, 2, DIGEST.package(7, 2, -1, 0, b"x"), KEY))
+        assert response.status == Status.EOK
+        assert not any(each._add_requests for each in client.connections)
+        send(channel, sink, 3)
+        await eventually(lambda: sink.acked == [0, 1, 3])
+        assert bookie.accepted == 1
+
+
 @VERSIONS
 async def test_refused_adds_carry_their_codes(cluster: FakeCluster, version: int) -> None:
     bookie = cluster.bookies[0]
