@@ -80,7 +80,7 @@ def upgrade_command(
 
 @app.command("backup")
 def backup_command(
-    file: FileArgument,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file, or with --every a directory.")],
     cluster: ClusterOptions,
     namespaces: NamespacesOption = None,
     no_streams: Annotated[bool, typer.Option("--no-streams", help="Leave out all stream namespaces.")] = False,
@@ -182,12 +182,12 @@ def restore_command(
             "restore again"
         )
     print_line(f"restored to {uri}: {_describe(backup)}")
-    print_line(
-        "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients. "
-        "Then run `bookkeeper metadata resume-gc`."
-    )
-    if not no_roll_forward:
-        print_line("Streams get their newer records back once all bookies have reported.")
+    review = "`bookkeeper doctor`" if no_roll_forward else "`bookkeeper metadata roll-forward`"
+    print_line("Garbage collection is suspended. Next steps (see docs/backup.md):")
+    print_line("1. Repeat any revocation of ACLs or users since the backup.")
+    print_line("2. Start all nodes or bookies." + ("" if no_roll_forward else " Streams get their newer records back."))
+    print_line(f"3. Run {review} to see what is missing, and repeat those changes.")
+    print_line("4. Run `bookkeeper metadata resume-gc` and `bookkeeper doctor`, and start the applications.")
 
 
 @app.command("roll-forward")

@@ -99,7 +99,15 @@ def test_it_waits_for_the_store_keeps_private_backups_and_stops_on_sigterm(tmp_p
     assert newest_backup_ms(RealFiles(), str(directory)) > 0
 
 
+def test_a_restore_and_its_repetition_name_the_next_steps(tmp_path, uri, back_up):
+    file, new = back_up(), f"sqlite://{tmp_path}/new.db"
+    assert re.search("revocation.*Start all.*roll-forward.*resume-gc", run("restore", file, "-u", new), re.DOTALL)
+    assert "an earlier restore has completed" in run("restore", file, "-u", new, code=1)
+    assert "an earlier restore" not in run("restore", file, "-u", uri, code=1)
+
+
 def test_a_wrong_directory_or_uri_fails_at_once(tmp_path, uri):
+    assert "is a directory; name a file" in run("backup", tmp_path, "-u", uri, code=1)
     assert "it is a file" in run("backup", tmp_path / "old.db", "--every", "5m", "-u", uri, code=1)
     assert "scheme" in run("backup", tmp_path / "backups", "--every", "5m", "-u", "nosuch://a/b", code=2)
     assert not (tmp_path / "backups").exists()

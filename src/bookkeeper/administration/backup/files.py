@@ -182,6 +182,8 @@ def check_destination(path: Path, instance_id: str) -> None:
         raise BackupError(f"directory {path.parent} does not exist")
     if not path.exists():
         return
+    if path.is_dir():
+        raise BackupError(f"{path} is a directory; name a file, or keep rotating backups there with `--every`")
     if path.is_file():
         with path.open("rb") as file, suppress(BackupError):
             if not path.stat().st_size or read_header(file).instance_id == instance_id:

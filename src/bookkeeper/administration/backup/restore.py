@@ -50,10 +50,17 @@ async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> 
             has_ledgers = await anext(ranges, None) is not None
         if has_ledgers or (await driver.discovery.list_all()).value:
             which = "this cluster" if found == backup.instance_id else f"another cluster ({found})"
+            remedy = (
+                "restore to a new address, or back that cluster up and remove it with `bookkeeper shell "
+                "nukeexistingcluster` (on ZooKeeper, also remove its stream namespaces with `zkCli.sh deleteall PATH`)"
+            )
+            if found == backup.instance_id and await RestoreRecords(driver, found).hold():
+                remedy = (
+                    "an earlier restore has completed, so start the nodes or bookies, and run `bookkeeper doctor`. "
+                    f"To use another backup instead, {remedy}"
+                )
             raise BackupError(
-                f"{uri} already holds ledgers or bookies of {which}, and a restore never overwrites metadata; restore "
-                "to a new address, or back that cluster up and remove it with `bookkeeper shell nukeexistingcluster` "
-                "(on ZooKeeper, also remove its stream namespaces with `zkCli.sh deleteall PATH`)"
+                f"{uri} already holds ledgers or bookies of {which}, and a restore never overwrites metadata; {remedy}"
             )
     kept = []
     for path in backup.namespaces:
