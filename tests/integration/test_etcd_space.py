@@ -4,11 +4,14 @@ import asyncio
 import re
 import shlex
 import subprocess
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 import pytest
 
 import bookkeeper
+from bookkeeper.administration.backup.directory import choose_backup
+from bookkeeper.administration.backup.keeper import BackupKeeper
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.http_api.metrics.cluster import ClusterGauges
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
@@ -44,13 +47,13 @@ async def findings(uri):
     return {each.name: each for each in found if each.name.startswith(("etcd-", "streams-unchecked"))}
 
 
-async def fill(uri, share, live):
+async def fill(uri, share, live, size=50_000):
     """Write new records or, unless `live`, new versions of one, up to a share of the quota."""
     async with opened(uri) as driver:
         with suppress(ServiceUnavailable):
             while (space := (await driver.check_space())[0]).share < share:
                 await driver.tree.make(path := f"/app/filler/{space.revision if live else 0}")
-                await driver.tree.write(path, bytes(50_000))
+                await driver.tree.write(path, bytes(size))
 
 
 async def exported(driver, *wanted):
@@ -94,6 +97,25 @@ async def test_the_remedy_for_a_full_etcd_ends_the_outage(server, tmp_path, live
         await driver.tree.create_ephemeral("/app", str)
     await create_topic(uri, "later")
     assert not await findings(uri)
+
+
+async def test_rotating_backups_continue_on_a_full_etcd(server, tmp_path):
+    runtime, directory = RealRuntime(), tmp_path / "backups"
+
+    async def has_backup(number):
+        await keeper.poll()
+        return any(directory.glob(f"*-{number:07}-*"))
+
+    async with opened(server.uri) as driver:
+        await driver.cookies.create("b:1", b"cookie")
+    keeper = BackupKeeper(runtime, ServerConfiguration.from_mapping({}), server.uri, str(directory), 0.1)
+    async with aclosing(keeper):
+        await until(lambda: has_backup(1), "the first backup")
+        await create_topic(server.uri, "later")
+        await fill(server.uri, 2, live=False, size=500_000)
+        await until(lambda: has_backup(3), "two more backups")
+    choice = choose_backup(runtime.files, str(directory))
+    assert (choice.info.topics, choice.notices, (directory / "published").read_text()) == (2, (), "1\n")
 
 
 async def test_groups_beyond_a_page_and_foreign_keys_are_estimated(server):

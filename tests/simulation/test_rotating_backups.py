@@ -19,7 +19,7 @@ from bookkeeper.errors import CookieExists, text_of
 from bookkeeper.metadata.backup_status import RETIRED_SECONDS, BackupSummary, read_backup_summary, read_statuses
 from bookkeeper.metadata.formats.backup import BackupError
 from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.records.store import StoreRefused, Table
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.world.cluster import STORE
@@ -373,6 +373,43 @@ def test_a_large_loss_is_suspect_until_it_is_undone_or_confirmed(play, kind, und
             assert await s.backups() == s.chosen()
         assert replace(last, protected=True) in s.entries()
         assert not s.failures
+
+    play(scenario)
+
+
+async def refuse(*_):
+    raise StoreRefused("database space exceeded")
+
+
+def test_a_full_store_is_backed_up_and_stays_trusted_through_restarts(play, monkeypatch):
+    async def scenario(s):
+        for publish in refuse, refuse, keeper.publish_status:
+            monkeypatch.setattr(keeper, "publish_status", publish)
+            s.cluster.machine("m").kill()
+            s.start_keeper()
+            before = s.number()
+            await asyncio.sleep(3 * INTERVAL)
+            assert 2 <= s.number() - before <= 4
+            assert not any(each.suspect or each.protected for each in s.entries())
+        assert (await s.summary()).newest.number == s.number()
+        assert not s.failures
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("still_full", [True, False])
+def test_a_rollback_is_noticed_during_and_after_a_full_store(play, monkeypatch, still_full):
+    async def scenario(s):
+        snapshot, publish = s.cluster.snapshot_metadata(), keeper.publish_status
+        await s.backups()
+        monkeypatch.setattr(keeper, "publish_status", refuse)
+        last = await s.backups(2)
+        if not still_full:
+            monkeypatch.setattr(keeper, "publish_status", publish)
+            snapshot, last = s.cluster.snapshot_metadata(), await s.backups()
+        s.cluster.restore_metadata(snapshot)
+        await s.backups()
+        s.assert_ambiguous(last)
 
     play(scenario)
 

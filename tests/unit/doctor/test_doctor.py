@@ -20,6 +20,7 @@ from bookkeeper.cli.app import app
 from bookkeeper.client.clocks import Offset, Votes
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks import CHECKS, run_checks
+from bookkeeper.doctor.checks.backups import backup_overdue
 from bookkeeper.doctor.checks.disks import disk_full
 from bookkeeper.doctor.checks.machines import too_few_machines
 from bookkeeper.doctor.checks.repair import repair_needs_space
@@ -346,3 +347,10 @@ def test_a_group_on_too_few_machines_is_too_small():
     snapshot = replace(SOUND, groups={A: ["ssd"], B: ["ssd"]}, machines={A: "m", B: "m"}, ledgers=ledgers)
     assert "2 writable bookies on 1 machine" in {each.name: each.what for each in run_checks(snapshot)}["small-groups"]
     assert "small-groups" not in [each.name for each in run_checks(replace(snapshot, limits={2: 2}))]
+
+
+def test_backups_that_look_overdue_on_a_full_etcd_are_explained():
+    snapshot = replace(SOUND, backups=BackupSummary(BACKUPS, 7200, overdue=True))
+    assert "start the nodes" in backup_overdue(snapshot).advice
+    full = replace(snapshot, space=[Space("a", 1, 1, 100, alarms=("NOSPACE",))])
+    assert "cannot record newer backups" in backup_overdue(full).advice

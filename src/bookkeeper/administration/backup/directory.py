@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 from ...metadata.formats.backup import BackupError
 from ...runtime import File, Files, Runtime, Workers
 from .files import BackupInfo, naming, read_header, verify
-from .rotation import PARTIAL, SERIES, Entry, expired, newest_first
+from .rotation import PARTIAL, PUBLISHED, SERIES, Entry, expired, newest_first
 
 log = logging.getLogger(__name__)
 
@@ -129,6 +129,8 @@ class BackupDirectory:
         """The newest intact backup."""
         self.trusted: Verified | None = None
         """The newest intact backup that is not suspect."""
+        self.published: int | None = None
+        """The backup number in the store, if it has refused later ones."""
         self.attempted_bytes = 0
         """The size that the latest attempt reached."""
         self._files = runtime.files
@@ -139,6 +141,9 @@ class BackupDirectory:
         """List the directory, and verify backups until `newest` and `trusted` are known. Each is verified once."""
         self._files.makedirs(self.path)
         self._load_series()
+        self.published = None
+        with suppress(FileNotFoundError, ValueError):  # without the file, the next backup is merely suspect
+            self.published = int(self._files.read_bytes(self._path(PUBLISHED)))
         self.entries = [each for each in newest_first(self._files.listdir(self.path)) if each.series == self.series]
         numbers = {each.number for each in self.entries}
         self._verified = {number: info for number, info in self._verified.items() if number in numbers}
@@ -153,6 +158,17 @@ class BackupDirectory:
         # Without the file, continue the newest series. Otherwise its backups would neither rotate nor guard the next.
         self.series = next((each.series for each in newest_first(self._files.listdir(self.path))), self.series)
         self._files.write_atomically(self._path(SERIES), f"{self.series}\n".encode())
+
+    def set_published(self, number: int | None) -> None:
+        """Change `published` durably."""
+        if number == self.published:
+            return
+        if number is None:
+            self._files.unlink(self._path(PUBLISHED))
+            self._files.fsync_dir(self.path)
+        else:
+            self._files.write_atomically(self._path(PUBLISHED), f"{number}\n".encode())
+        self.published = number
 
     async def _first_intact(self, entries: Iterable[Entry]) -> Verified | None:
         for entry in entries:

@@ -10,7 +10,8 @@ of three kinds:
 - **Trusted**: any other.
 
 A restore with the store's own tools may suspend garbage collection late or never. So each backup's number is published
-before it starts: a store with a lower number than the newest file has gone back in time.
+before it starts: a store with a lower number than the newest file has gone back in time. A full store refuses the
+number. It is backed up all the same, and the directory records the number that the store must still have.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
 from ...metadata.backup_status import BackupStatus, publish_status, read_statuses, remove_status
 from ...metadata.formats.backup import BackupError, Header
+from ...metadata.records.store import StoreRefused
 from ...metadata.restores import RestoreRecords
 from ...runtime import NO_SPACE, Runtime, guarded
 from ...runtime.waiting.backoff import Backoff, Pauses
@@ -192,15 +194,14 @@ class BackupKeeper:
         if directory.newest and self._went_back(store):
             await directory.protect(directory.newest.entry)  # first, because publishing erases the evidence
         number = 1 + (directory.entries[0].number if directory.entries else store.number)
-        store = replace(store, number=max(number, store.number))
-        await self._publish(driver, store, self._error)
+        store = await self._announce(driver, store, number)
         try:
             info = await self._write(driver, store)
         finally:
             share = 1 - self._random.uniform(0, JITTER)
             self._not_before = started + share * self._rest(store)
         after = await self._read_store(driver)
-        if after.number < number or after.instance_id != store.instance_id:
+        if after.number < min(number, store.number) or after.instance_id != store.instance_id:
             raise BackupError("the metadata store was restored or wiped during the backup")
         doubt = await self._doubt(driver, after, number, info)
         if doubt and directory.trusted:
@@ -214,8 +215,22 @@ class BackupKeeper:
             self._polls.reset()
         self._covered, self._due = covered, started + share * self._period(store)
         await directory.rotate()
-        await self._publish(driver, store, "")
-        await self._remove_retired(driver)
+        with suppress(StoreRefused):
+            await self._publish(driver, store, "")
+            await self._remove_retired(driver)
+
+    async def _announce(self, driver: MetadataDriver, store: _Store, number: int) -> _Store:
+        """Publish a new backup's number, unless the store refuses changes. Return the store's state afterwards."""
+        announced = replace(store, number=max(number, store.number))
+        try:
+            await self._publish(driver, announced, self._error)
+        except StoreRefused as error:
+            if self._directory.published is None:
+                log.warning("backups continue, but `doctor` and the metrics will not show them: %s", error)
+            self._directory.set_published(store.number)
+            return store
+        self._directory.set_published(None)
+        return announced
 
     async def _remove_retired(self, driver: MetadataDriver) -> None:
         """Delete the status of retired machines. A wrong clock makes any look retired, so it must stay unchanged."""
@@ -273,7 +288,10 @@ class BackupKeeper:
         return has_ledgers
 
     def _went_back(self, store: _Store) -> bool:
-        return self._directory.newest is not None and store.number < self._directory.newest.entry.number
+        newest, published = self._directory.newest, self._directory.published
+        if newest is None or (published is not None and store.number >= published):
+            return False
+        return store.number < newest.entry.number
 
     async def _doubt(self, driver: MetadataDriver, store: _Store, number: int, info: BackupInfo) -> str:
         """Return the reason why the new backup with this number is suspect, or an empty string."""

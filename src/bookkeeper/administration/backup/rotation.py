@@ -24,6 +24,9 @@ HISTORY = 2048
 SERIES = "series"
 """The file with the random name of the series that this directory's process writes."""
 
+PUBLISHED = "published"
+"""The file with the number at which the store's record has stayed. It exists only while the store refuses changes."""
+
 PARTIAL = ".partial"
 """The backup that is being written."""
 
@@ -62,7 +65,7 @@ def parse_name(name: str) -> Entry | None:
 
 
 def belongs_to_rotation(name: str) -> bool:
-    return name in (SERIES, PARTIAL) or parse_name(name) is not None
+    return name in (SERIES, PUBLISHED, PARTIAL) or parse_name(name) is not None
 
 
 def newest_first(names: Iterable[str]) -> list[Entry]:

@@ -22,13 +22,18 @@ def backup_overdue(snapshot: Snapshot) -> Finding | None:
     backups = snapshot.backups
     if not backups.overdue or backups.newest is None:
         return None
+    advice = (
+        "start the nodes or the backup process, and check their logs and clocks. If they were stopped on purpose, "
+        "back the store up in another way (see docs/backup.md); this finding then ends after a week"
+    )
+    if any("NOSPACE" in each.alarms for each in snapshot.space):
+        advice = "a full etcd cannot record newer backups, so check that directory with `bookkeeper metadata verify`"
     return Finding(
         "backup-overdue",
         Severity.WARNING,
         f"the newest metadata backup is {duration(backups.age_seconds or 0)} old "
         f"({backups.newest.directory} on {backups.newest.host})",
-        "start the nodes or the backup process, and check their logs and clocks. If they were stopped on purpose, "
-        "back the store up in another way (see docs/backup.md); this finding then ends after a week",
+        advice,
     )
 
 

@@ -32,20 +32,20 @@ def etcd_alarm(snapshot: Snapshot) -> Finding | None:
     )
 
 
-def _mib(size: int) -> str:
-    return f"{size / (1 << 20):,.1f} MiB"
+def _size(size: int) -> str:
+    return f"{size / (1 << 20):,.1f} MiB" if size >= 100 << 10 else f"{size / 1024:.1f} KiB"
 
 
 def _describe(snapshot: Snapshot, member: Space) -> str:
     assumed = "" if member.quota_known else " (etcd's default, because its /metrics cannot be read)"
     text = (
-        f"the database of {member.url} has {_mib(member.size)}, {member.share:.0%} of {_mib(member.quota)}{assumed}. "
-        f"Current and old versions use {_mib(member.in_use)}"
+        f"the database of {member.url} has {_size(member.size)}, {member.share:.0%} of {_size(member.quota)}{assumed}. "
+        f"Current and old versions use {_size(member.in_use)}"
     )
     if users := snapshot.usage.users:
-        largest = ", ".join(f"{name} ({_mib(size)})" for name, size in users[:EXAMPLES])
+        largest = ", ".join(f"{name} ({_size(size)})" for name, size in users[:EXAMPLES])
         bound = "about" if snapshot.usage.complete else "at least"
-        text += f". Current ones have {bound} {_mib(sum(size for _, size in users))}, and the largest are {largest}"
+        text += f". Current ones have {bound} {_size(sum(size for _, size in users))}, and the largest are {largest}"
     return text
 
 
