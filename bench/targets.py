@@ -122,6 +122,7 @@ def targets() -> Iterator[Target]:
     yield Target(PLACEMENT, _quotient(PLACEMENT, "CPU µs"), 1.2)
     yield Target(RECOVERY, _quotient(RECOVERY, "ms"), 3)
     yield Target(restores.ROLLING, _quotient(restores.ROLLING, "total CPU ms"), 2)
+    yield Target(f"{restores.ROLLING}: elapsed time", _quotient(restores.ROLLING, "ms"), 2)
     yield Target(restores.AGED, _quotient(restores.AGED, "total CPU ms"), 1.2)
     yield Target(f"{costs.TAKEOVER}: metadata calls", _ours(costs.TAKEOVER, "metadata calls"), 20)
     yield Target(f"{costs.TAKEOVER}: CPU time, against the baseline", _quotient(costs.TAKEOVER, "CPU ms"), 0.5)
