@@ -65,7 +65,8 @@ class RollForwardReport:
                 more = f" and {len(ids) - SHOWN_IDS:,} more" if len(ids) > SHOWN_IDS else ""
                 lines.append(f"{what}: {', '.join(map(str, ids[:SHOWN_IDS]))}{more}")
         lines.append(
-            "not restored: deletions, truncations and changes of settings, ACLs, users and subscribers since the backup"
+            "not restored: deletions, truncations, new topics and streams without records, and changes of settings, "
+            "ACLs, users and subscribers since the backup"
             ", and new topics and streams without records"
         )
         return "\n".join(lines)
