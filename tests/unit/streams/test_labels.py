@@ -69,3 +69,17 @@ def test_derived_ensembles_name_every_surviving_replica_in_few_fragments():
             named = {members[(entry + index) % size] for index in range(quorum)}
             holders = {bookie for bookie, ids in held.items() if entry in ids}
             assert holders <= named <= holders | incomplete
+
+
+@pytest.mark.parametrize(
+    ("first", "quorum", "held", "expected"),
+    [
+        ("a1 b1", 2, {"a1": 0b11, "a2": 0b11, "c1": 0b11}, ({0: ("a1", "c1")}, set())),
+        ("a1 b1", 2, {"a1": 0b11, "a2": 0b11}, ({0: ("a1", "b1")}, {"b1"})),
+        ("b1 a1", 2, {"a2": 0b11}, ({0: ("b1", "a2")}, {"b1"})),
+        ("a1 a2", 2, {"a1": 0b11, "a3": 0b11}, ({0: ("a1", "a3")}, set())),
+        ("a1 b1", 1, {"a1": 0b01, "a2": 0b10}, ({0: ("a1", "b1"), 1: ("a1", "a2")}, set())),
+    ],
+)
+def test_a_machine_gets_a_further_member_only_for_a_last_replica(first, quorum, held, expected):
+    assert find_ensembles(held, first.split(), quorum, 2, lambda bookie: bookie[0]) == expected

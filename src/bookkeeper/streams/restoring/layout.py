@@ -1,18 +1,34 @@
 """Finds ensembles that name a ledger's surviving replicas. No I/O.
 
 A set of entry ids is an integer with a bit for each, so the work grows with the fragments and not with the entries.
-An ensemble is kept until some entry is missing in its write set although another bookie has it.
+An ensemble is kept until some entry is missing in its write set although another bookie has it. Replicas that
+have moved can leave surplus copies, so a machine gets no more members than the first ensemble has on any one, unless
+an entry has no other replica.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import reduce
+from itertools import product
+from operator import or_
+from typing import NamedTuple
 
 from ...protocol.availability import Availability
 from ...types import BookieId
 
 Holdings = Mapping[BookieId, int]
 """The entries that each bookie holds."""
+
+
+class Move(NamedTuple):
+    """A bookie, and the index in the ensemble that it could take."""
+
+    place: int
+    bookie: BookieId
+    crowds: bool
+    """Whether its machine would have too many members."""
 
 
 def as_bits(listed: Availability) -> int:
@@ -34,7 +50,11 @@ def _repeated(pattern: int, period: int, length: int) -> int:
 
 
 def find_ensembles(
-    held: Holdings, first_ensemble: Sequence[BookieId], write_quorum: int, count: int
+    held: Holdings,
+    first_ensemble: Sequence[BookieId],
+    write_quorum: int,
+    count: int,
+    machine_of: Callable[[BookieId], Hashable] = str,
 ) -> tuple[dict[int, tuple[BookieId, ...]], set[BookieId]]:
     """Return the ensembles of the first `count` entries, and their bookies that lack some entry."""
     ensemble, size = [*first_ensemble], len(first_ensemble)
@@ -43,32 +63,35 @@ def find_ensembles(
         for index in range(size)
     ]
     ensembles, incomplete, start = {}, set[BookieId](), 0
+    limit = max(Counter(map(machine_of, ensemble)).values())
     while True:
         ensembles[start], assigned = tuple(ensemble), dict(zip(ensemble, stripes, strict=True))
         lacks = {bookie: (stripe & ~held.get(bookie, 0)) >> start for bookie, stripe in assigned.items()}
-        missing = elsewhere = 0
-        for bits in lacks.values():
-            missing |= bits
-        for bookie, bits in held.items():
-            elsewhere |= (bits & ~assigned.get(bookie, 0)) >> start
-        length = lowest(missing & elsewhere) if missing & elsewhere else count - start
+        named = reduce(or_, (stripe & held.get(bookie, 0) for bookie, stripe in assigned.items())) >> start
+        gains: dict[Move, int] = {}
+        for (index, old), (bookie, bits) in product(enumerate(ensemble), held.items()):
+            neighbours = sum(machine_of(each) == machine_of(bookie) for each in ensemble if each != old)
+            crowds = bookie not in assigned and neighbours >= limit
+            if gain := lacks[old] & (bits & ~assigned.get(bookie, 0)) >> start & (~named if crowds else -1):
+                gains[Move(index, bookie, crowds)] = gain
+        length = min(map(lowest, gains.values()), default=count - start)
         incomplete.update(bookie for bookie, bits in lacks.items() if bits & (1 << length) - 1)
         if (start := start + length) == count:
             return ensembles, incomplete
-        _name_another_replica(ensemble, stripes, held, start)
+        moves = [move for move, gain in gains.items() if gain >> length & 1]
+        _name_another_replica(ensemble, stripes, held, start, moves)
 
 
-def _name_another_replica(ensemble: list[BookieId], stripes: Sequence[int], held: Holdings, entry: int) -> None:
+def _name_another_replica(
+    ensemble: list[BookieId], stripes: Sequence[int], held: Holdings, entry: int, moves: Sequence[Move]
+) -> None:
     """Move a holder of the entry into its write set, at the index where it has the longest run of entries."""
 
-    def run(choice: tuple[int, BookieId]) -> int:
-        stripe = stripes[choice[0]] >> entry
-        return lowest(stripe & ~(held[choice[1]] >> entry) | 1 << stripe.bit_length())
+    def merit(move: Move) -> tuple[bool, int]:
+        stripe = stripes[move.place] >> entry
+        return not move.crowds, lowest(stripe & ~(held[move.bookie] >> entry) | 1 << stripe.bit_length())
 
-    write_set = {ensemble[index]: index for index, stripe in enumerate(stripes) if stripe >> entry & 1}
-    holders = [bookie for bookie, bits in held.items() if bits >> entry & 1]
-    vacant = [index for bookie, index in write_set.items() if bookie not in holders]
-    index, bookie = max(((index, each) for index in vacant for each in holders if each not in write_set), key=run)
+    index, bookie, _ = max(moves, key=merit)
     if bookie in ensemble:
         ensemble[ensemble.index(bookie)] = ensemble[index]
     ensemble[index] = bookie

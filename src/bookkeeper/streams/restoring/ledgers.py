@@ -217,8 +217,8 @@ class HeldLedger:
             metadata = label.metadata(await self._password())
         if end not in self._lengths:
             await self.read(end)
-        first = metadata.ensemble_at(0)
-        ensembles, incomplete = find_ensembles(self._spread(first), first, metadata.write_quorum, end + 1)
+        first, machine_of = metadata.ensemble_at(0), self._context.placement.machines.of
+        ensembles, incomplete = find_ensembles(self.held, first, metadata.write_quorum, end + 1, machine_of)
         length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
         metadata, driver = replace(metadata, ensembles=ensembles).close(end, length), self._context.driver
         incomplete |= await self._write_back(metadata)
@@ -230,12 +230,6 @@ class HeldLedger:
             self.stored = await driver.ledgers.write(self.id, metadata, self.stored.version)
         if incomplete:
             await driver.underreplication.mark(self.id, sorted(incomplete))
-
-    def _spread(self, ensemble: Sequence[BookieId]) -> dict[BookieId, int]:
-        """Order the holders so that one of each machine comes first, which decides among surplus replicas."""
-        machine_of = self._context.placement.machines.of
-        chosen = {machine_of(each): each for each in sorted(self.held, key=ensemble.__contains__)}
-        return {each: self.held[each] for each in chosen.values()} | self.held
 
     async def _password(self) -> bytes:
         """Fence the ledger durably, and return the password with which the bookies accept that."""
