@@ -21,6 +21,7 @@ from .cache import install
 from .network import INTERFACE, MTU
 
 ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.0.2", "host3": "10.0.0.3", "client": "10.0.0.9"}
+ALL_ADDRESSES = ADDRESSES | {f"host{number}": f"10.0.0.{number}" for number in (4, 5, 6)}
 DISK_BYTES, MOUNT_POINT = 16 << 30, "/var/lib"
 FORMAT = {"ext4": ("-E", "lazy_itable_init=0,lazy_journal_init=1"), "xfs": ()}
 MOUNT_OPTIONS = {"ext4": "loop", "xfs": "loop,nouuid"}
@@ -45,11 +46,11 @@ class Host:
     """A machine that is off until `boot`. With a `file_system`, it has a disk at `MOUNT_POINT`."""
 
     def __init__(self, root, name, network, file_system=None, disk_bytes=DISK_BYTES):
-        self.name, self.address, self.home = name, ADDRESSES[name], root / name
+        self.name, self.address, self.home = name, ALL_ADDRESSES[name], root / name
         self._network, self._file_system, self._disk_bytes = network, file_system, disk_bytes
         self._holder, self._disk, self._processes = Process(root / name / "namespaces.log"), None, []
         (etc := self.home / "etc").mkdir(parents=True)
-        names = {"localhost": "127.0.0.1", **ADDRESSES}
+        names = {"localhost": "127.0.0.1", **ALL_ADDRESSES}
         (etc / "hosts").write_text("".join(f"{address} {name}\n" for name, address in names.items()))
         (etc / "hostname").write_text(f"{name}\n")
         (etc / "machine-id").write_text(f"{uuid.uuid4().hex}\n")

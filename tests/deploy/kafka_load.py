@@ -4,6 +4,7 @@
     python kafka_load.py produce SERVERS RUN  produce until SIGTERM, consume in two groups, and print each event as JSON
     python kafka_load.py read SERVERS         print the topic's records as JSON
 
+SERVERS can also be a profile in JSON.
 A record's key is its run and number, which also determine its partition and value.
 """
 
@@ -32,6 +33,13 @@ class Record(NamedTuple):
     partition: int
     offset: int
     """Negative in the acknowledgement of a duplicate whose offset the broker has forgotten."""
+
+
+def settings_for(servers):
+    if not servers.endswith(".json"):
+        return {**CLIENT, "bootstrap.servers": servers}
+    with open(servers) as profile:
+        return CLIENT | json.load(profile)
 
 
 def value_of(key):
@@ -86,7 +94,7 @@ class EpochBumps(logging.Handler):
 
 def produce(servers, run):
     """Yield events for ever. After SIGTERM, produce no more, and yield "finished" once nothing is in flight."""
-    settings, stopped, delivered = {**CLIENT, "bootstrap.servers": servers}, [], []
+    settings, stopped, delivered = settings_for(servers), [], []
     signal.signal(signal.SIGTERM, lambda *_: stopped.append(True))
     bumps = EpochBumps()
     producer = Producer({**settings, **bumps.settings, "enable.idempotence": True, "message.timeout.ms": 0})
@@ -114,7 +122,7 @@ def produce(servers, run):
 
 def read(servers):
     """Yield an event for each stored record. Those of a partition are in order."""
-    consumer = Consumer({**CLIENT, "bootstrap.servers": servers, "group.id": "reader", "enable.partition.eof": True})
+    consumer = Consumer({**settings_for(servers), "group.id": "reader", "enable.partition.eof": True})
     consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
     unfinished = set(range(PARTITIONS))
     while unfinished:
@@ -147,7 +155,7 @@ def summary(faults):
 
 
 def create_topic(servers):
-    admin = AdminClient({**CLIENT, "bootstrap.servers": servers})
+    admin = AdminClient(settings_for(servers))
     try:
         admin.create_topics([NewTopic(TOPIC, PARTITIONS)], request_timeout=300)[TOPIC].result()
     except KafkaException as error:

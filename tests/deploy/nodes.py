@@ -1,4 +1,4 @@
-"""Three hosts that each run etcd and `bookkeeper node --broker`, and a fourth for clients."""
+"""Three hosts that each run an external etcd and `bookkeeper node --broker`, and a fourth for clients."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,6 @@ from .cache import install
 from .hosts import DISK_BYTES, Host, require_hosts
 from .kafka_load import PARTITIONS, TOPIC
 from .load import Load
-from .manual import block
 from .network import Network
 
 NAMES = "host1", "host2", "host3"
@@ -25,11 +24,19 @@ def note(text):
     print(time.strftime("%H:%M:%S"), text, flush=True)
 
 
-def manual_command(name, containing):
-    """Return a command of docs/cluster.md for one host. It runs in the foreground, and takes further arguments."""
-    variables = block("cluster.md", "HOST=host1", {"HOST=host1": f"HOST={name}"})
-    command = re.sub(r"(>> \S+ 2>&1 )?&\s*$", '"$@"', block("cluster.md", containing))
-    return "sh", "-c", f"{variables}\nexec {command}", name
+def etcd_command(name):
+    return f"""
+        etcd --name {name} --data-dir {ETCD_DIRECTORY}/bookkeeper
+        --auto-compaction-retention 5m --quota-backend-bytes 8589934592 --snapshot-count 10000
+        --listen-peer-urls http://0.0.0.0:2380 --initial-advertise-peer-urls http://{name}:2380
+        --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://{name}:2379
+        --initial-cluster {",".join(f"{each}=http://{each}:2380" for each in NAMES)}""".split()
+
+
+def node_command(name):
+    return f"""
+        bookkeeper node --uri {URI} --dir {NODE_DIRECTORY} --address {name} --init
+        --broker --set broker.listeners=PLAINTEXT://{name}:9092""".split()
 
 
 class Cluster:
@@ -41,11 +48,14 @@ class Cluster:
         self.etcds, self.nodes = {}, {}
 
     def start_etcd(self, host, *options):
-        self.etcds[host] = host.start_service("etcd", *manual_command(host.name, "etcd --name"), *options)
+        self.etcds[host] = host.start_service("etcd", *etcd_command(host.name), *options)
 
     def start_node(self, host, *options):
-        command = manual_command(host.name, "bookkeeper node")
+        command = node_command(host.name)
         self.nodes[host] = host.start_service("node", *command, *self._options, *options)
+
+    async def start(self):
+        await self.boot(*self.hosts)
 
     async def boot(self, *hosts):
         """Switch hosts on. As on a real machine, their services start at once and in no order."""
@@ -54,9 +64,9 @@ class Cluster:
             self.start_etcd(host)
             self.start_node(host)
 
-    async def _responds(self, host, url, what):
+    async def _responds(self, host, url, what, *options):
         async def succeeds():
-            return not (await host.run("curl", "--fail", "--max-time", "30", url, check=False)).returncode
+            return not (await host.run("curl", "--fail", "--max-time", "30", *options, url, check=False)).returncode
 
         await until(succeeds, f"{what} of {host.name} to be ready", interval=0.5)
 
@@ -112,15 +122,15 @@ class Cluster:
 
 
 @contextlib.asynccontextmanager
-async def three_hosts(root, *options, file_system="ext4", delay=0.0, disk_bytes=DISK_BYTES):
+async def three_hosts(root, *options, file_system="ext4", delay=0.0, disk_bytes=DISK_BYTES, kind=Cluster):
     """Boot a new `Cluster`, whose nodes get further `options`. The logs stay in `root`."""
     install("etcd-server", "etcd-client", "curl")
     require_hosts(file_system)
     with Network(delay) as network:
-        cluster = Cluster(root, network, file_system, options, disk_bytes)
+        cluster = kind(root, network, file_system, options, disk_bytes)
         try:
             await cluster.client.boot()
-            await cluster.boot(*cluster.hosts)
+            await cluster.start()
             yield cluster
         except BaseException as error:
             if isinstance(error, Stuck):

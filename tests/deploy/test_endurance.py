@@ -1,4 +1,4 @@
-"""The cluster of docs/cluster.md while each host fails in turn, and after the loss of its metadata store.
+"""A cluster with an external etcd while each host fails in turn, and after the loss of its metadata store.
 
 ENDURANCE_MINUTES=30 sets the length. Without it, each host fails once, and the nodes take backups more often.
 """

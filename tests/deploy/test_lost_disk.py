@@ -1,4 +1,4 @@
-"""A host of the cluster in docs/cluster.md loses its disk, with the data of its node and of etcd."""
+"""A host of a cluster with an external etcd loses its disk, with the data of its node and of etcd."""
 
 import pytest
 
@@ -20,7 +20,8 @@ async def test_the_manuals_steps_refill_a_host_under_load(tmp_path):
 
         last.new_disk()
         await last.boot()
-        await first.run("sh", "-ec", block("cluster.md", "etcdctl member add"))
+        steps = block("etcd.md", "etcdctl member add", {"host1": "host3", "host4": "host3"}).replace("https:", "http:")
+        await first.run("env", "ETCDCTL_ENDPOINTS=http://host1:2379", "sh", "-ec", steps)
         cluster.start_etcd(last, "--initial-cluster-state", "existing")
         cluster.start_node(last, "--refill")
         await cluster.ready()

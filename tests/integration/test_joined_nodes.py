@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper
+from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.etcd import messages
 from bookkeeper.metadata.etcd.connection import QuotaExceeded
 from bookkeeper.node.etcd.registry import Registry
@@ -46,6 +47,14 @@ async def healthy(cluster, machine):
         print(reports[-1].stdout)
 
 
+async def resume_gc(cluster, machine):
+    async def resumes():
+        print((done := await cluster.run("metadata", "resume-gc", "--conf", machine.conf, check=False)).stdout)
+        return not done.returncode
+
+    await until(resumes, "all bookies to report", interval=3)
+
+
 def etcd_of(machine):
     pids = children(machine.process.pid)
     return next((pid for pid in pids if "--data-dir" in Path(f"/proc/{pid}/cmdline").read_text()), None)
@@ -64,8 +73,15 @@ async def refusal(machine, *options, **how):
 
 @pytest.mark.slow
 async def test_three_nodes_form_a_cluster_that_outlives_its_first_machine(tmp_path):
-    async with joined_cluster(tmp_path) as cluster:
-        first, second, _ = cluster.machines
+    async with joined_cluster(tmp_path, start=False) as cluster:
+        first, second, third = cluster.machines
+        await cluster.create()
+        await cluster.start(first, second)
+        async with bookkeeper.connect_admin(config=first.config()) as admin:
+            assert "etcd-one-member" in str(await admin.diagnose())
+            await cluster.start(third)
+            await cluster.await_voters(first, second, third)
+            assert "etcd-one-member" not in str(await admin.diagnose())
         await append(cluster, first, "one\n")
         refused = await cluster.command("retire", first.host, check=False)
         assert refused.returncode
@@ -80,6 +96,9 @@ async def test_three_nodes_form_a_cluster_that_outlives_its_first_machine(tmp_pa
             assert len(await admin.bookies.ids()) == 3
         async with bookkeeper.connect_admin(only_first, config=first.config()) as later:
             assert len(await later.bookies.ids()) == 3
+            report = str(await later.diagnose())
+            assert "bookkeeper cluster status" in report
+            assert "etcdctl" not in report
         assert await read(cluster, second) == "one\n"
 
 
@@ -95,12 +114,15 @@ async def test_a_cluster_forms_only_once_and_mistakes_are_refused(tmp_path):
         assert f"belongs to {first.host}" in await refusal(first, "--join", second.join)
         with socket.create_server((first.host, cluster.etcd_port)):
             assert "stop any other" in await refusal(first)
+        (tmp_path / "etcd").write_text("#!/bin/sh\necho etcd Version: 3.99.0\n")
+        (tmp_path / "etcd").chmod(0o755)
+        assert "cannot skip a minor release" in await refusal(first, PATH=f"{tmp_path}:{os.environ['PATH']}")
 
         shutil.rmtree(first.directory)
         secret = first.join.read_bytes()
         assert "has another cluster" in (await cluster.create(check=False)).stdout
         assert first.join.read_bytes() == secret
-        first.start()
+        first.start(BOOKIE_CONF=str(first.conf))
         await first.logs("no machine serves the cluster's etcd")
         assert not children(first.process.pid)
 
@@ -189,19 +211,15 @@ async def test_a_lost_majority_is_recovered(tmp_path, lost):
         (command := Process(tmp_path / "recover.log")).spawn(*COMMAND, *recover)
         await until((third.directory / "etcd/forming/data/member").exists, "the restore", interval=0.02)
         await command.kill()
-        assert ("surviving member" in (await cluster.run(*recover)).stdout) == (lost == "two disks")
+        for _ in range(2):
+            assert ("surviving member" in (await cluster.run(*recover)).stdout) == (lost == "two disks")
         for machine in cluster.machines:
             machine.start()
         for machine in (first, second) if lost == "two disks" else ():
             await machine.logs(f"bookkeeper cluster refill {machine.host}")
             await cluster.command("refill", machine.host)
         await cluster.await_voters(*cluster.machines)
-
-        async def resumes():
-            print((done := await cluster.run("metadata", "resume-gc", "--conf", third.conf, check=False)).stdout)
-            return not done.returncode
-
-        await until(resumes, "all bookies to report", interval=3)
+        await resume_gc(cluster, third)
         await append(cluster, first, "three\n")
         await healthy(cluster, first)
         assert "refilling" not in (await cluster.command("status")).stdout
@@ -221,6 +239,9 @@ async def test_nodes_defragment_and_clear_an_alarm_only_when_its_cause_is_gone(t
                     return await etcd.call(messages.TXN, {"success": [{"put": {"key": key, "value": bytes(size)}}]})
                 except QuotaExceeded:
                     return None
+                except ServiceUnavailable:  # the leader has moved
+                    await asyncio.sleep(1)
+                    return await put(key, size)
 
             revisions = [(await put(b"/junk")).header.revision for _ in range(25)]
             await etcd.call(messages.COMPACT, {"revision": revisions[-1], "physical": True})
@@ -231,11 +252,10 @@ async def test_nodes_defragment_and_clear_an_alarm_only_when_its_cause_is_gone(t
             await until(lambda: put(b"/junk", 1), "the alarm to end", interval=1)
 
             async def is_stuck():
-                await put(os.urandom(8))
-                return any("a larger --etcd-quota" in each.output() for each in cluster.machines)
+                is_refused = await put(os.urandom(8)) is None
+                return is_refused and any("a larger --etcd-quota" in each.output() for each in cluster.machines)
 
             await until(is_stuck, "current data to fill the quota", interval=0.05)
-            assert await put(b"/junk", 1) is None
         await cluster.stop()
         for machine in cluster.machines:
             machine.start("--etcd-quota", "64MiB")

@@ -17,6 +17,7 @@ import pytest
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from tests.support.certificates import Pki
+from tests.support.etcd import Etcd
 from tests.support.programs import require
 from tests.support.waiting import until
 
@@ -285,3 +286,22 @@ async def test_an_existing_cluster_starts_without_an_ignored_security_setting_an
         added = Node(tmp_path / "b", "--uri", f"sqlite://{node.directory}/meta.db", "--bookies", 1)
         async with added.ready("--set", "tlsRequierd=true"):
             assert "write tlsRequired" in (await run("doctor", "--json", "--conf", conf)).out
+
+
+@pytest.mark.slow
+async def test_a_node_with_data_waits_while_etcd_denies_it(tmp_path):
+    store = Etcd(tmp_path / "etcd")
+    try:
+        options = "--uri", await store.start(), "--address", "127.0.0.1", "--set", "allowLoopback=true", "--bookies", 1
+        node, new = Node(tmp_path / "node", *options), Node(tmp_path / "new", *options)
+        async with node.ready("--init"):
+            pass
+        for words in "user add root:secret", "role add root", "user grant-role root root", "auth enable":
+            await store.ctl(*words.split())
+        assert (await new.refusal())[0] == 1
+        async with node.started() as running:
+            await running.says("waiting: .*check etcdUser")
+            await store.ctl("--user", "root:secret", "auth", "disable")
+            await running.says("^node is ready$")
+    finally:
+        await store.stop()

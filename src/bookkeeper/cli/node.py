@@ -101,6 +101,8 @@ def node(
     SIGTERM, SIGHUP and Ctrl-C stop it cleanly. Exit codes: 0 clean stop, 1 invalid settings, 2 or more failed to start.
     """
     log_to_stderr(log_level, log_format)
+    if join and Path(os.environ.get("BOOKIE_CONF", "")).absolute() == directory.absolute() / "conf" / "node.conf":
+        del os.environ["BOOKIE_CONF"]  # the node's own output, which the manual selects for other commands
     with failing_on(ConfigurationError, ExitCode.INVALID_CONF):
         settings, ignored = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
         status = _host_and_port("--status-address", status_address)

@@ -10,6 +10,8 @@ from typing import Protocol, runtime_checkable
 class Members:
     """The result of one check of the store's members."""
 
+    is_run_by_nodes: bool = field(default=False, kw_only=True)
+    """Whether nodes with join files manage the members."""
     voters: int | None = None
     """The number of voting members, or None if it is unknown."""
     failures: dict[str, str] = field(default_factory=dict)

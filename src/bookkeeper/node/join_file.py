@@ -37,7 +37,8 @@ class JoinFile:
     @staticmethod
     def read(path: Path) -> JoinFile:
         """Read and check a file. Raises `ConfigurationError`."""
-        join = FORMAT.decode(read_bytes(str(path), "join file"), str(path))
+        if (join := FORMAT.decode_or_none(read_bytes(str(path), "join file"))) is None:  # a cause could quote the key
+            raise ConfigurationError(f"{path} is no join file, is damaged, or is from a newer release: {FORMAT.remedy}")
         require_private(path, "join file")
         ClusterCa.decode(join.ca, str(path))
         return join

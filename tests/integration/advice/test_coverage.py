@@ -18,6 +18,7 @@ WITHOUT_COMMAND = {
     "out-of-inodes", "rebalancing", "silent-bookies", "slow-bookies", "streams-unchecked", "too-few-bookies",
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
+    "etcd-one-member",  # tests/integration/test_joined_nodes.py starts further machines
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
     "etcd-alarm",

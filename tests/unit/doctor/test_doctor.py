@@ -200,6 +200,7 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "etcd-plaintext-peers": (replace(SOUND, members=Members(plaintext_peers=("http://e:2380",))), Severity.WARNING),
     "etcd-certificate-expiry": (replace(SOUND, members=Members(expiries={"e:2379": 101 * DAY_MS})), Severity.WARNING),
     "ca-replacement": (replace(SOUND, cas={"b0": CaStatus("f0", False)}), Severity.NOTE),
+    "etcd-one-member": (replace(SOUND, members=Members(1, is_run_by_nodes=True)), Severity.WARNING),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

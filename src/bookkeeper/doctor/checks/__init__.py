@@ -51,6 +51,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.read_only,
     disks.nearly_full,
     members.etcd_member_down,
+    members.etcd_one_member,
     members.etcd_two_members,
     clocks.clock_skew,
     clocks.time_unknown,

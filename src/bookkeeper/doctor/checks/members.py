@@ -6,6 +6,10 @@ from ..findings import Finding, Severity
 from ..snapshot import Snapshot
 
 MOVE = "'Move a member' in docs/etcd.md"
+FOR_NODES = (
+    "stop no other machine until this is resolved. Start the node that `bookkeeper cluster status` shows as down, or "
+    "read its log. If its machine is gone, add another with `bookkeeper cluster invite`, and `cluster retire` it"
+)
 
 
 def etcd_member_down(snapshot: Snapshot) -> Finding | None:
@@ -17,9 +21,23 @@ def etcd_member_down(snapshot: Snapshot) -> Finding | None:
         "etcd-member-down",
         Severity.WARNING,
         f"not all etcd members serve requests: {', and '.join(problems)}",
-        "stop no other machine until this is resolved. If the member has moved, change its address in the URI; "
+        FOR_NODES
+        if members.is_run_by_nodes
+        else "stop no other machine until this is resolved. If the member has moved, change its address in the URI; "
         "otherwise start it. A new member needs an empty data directory and `--initial-cluster-state existing`. If its "
-        f"data is lost, follow 'Replace a node's disk' in docs/cluster.md. If its machine is gone, follow {MOVE}",
+        f"data is lost or its machine is gone, follow {MOVE}",
+    )
+
+
+def etcd_one_member(snapshot: Snapshot) -> Finding | None:
+    if not (snapshot.members.is_run_by_nodes and snapshot.members.voters == 1):
+        return None
+    return Finding(
+        "etcd-one-member",
+        Severity.WARNING,
+        "etcd has one voter, so the failure of its machine stops the cluster",
+        "start the nodes of three machines, and wait a minute. If this finding stays, read their logs, and "
+        "check that the machines reach each other on both of etcd's ports",
     )
 
 
@@ -30,5 +48,7 @@ def etcd_two_members(snapshot: Snapshot) -> Finding | None:
         "etcd-two-members",
         Severity.WARNING,
         "etcd has two members, so the failure of either one stops the metadata store",
-        f"add a third member with `etcdctl member add`, as in {MOVE}",
+        FOR_NODES
+        if snapshot.members.is_run_by_nodes
+        else f"add a third member with `etcdctl member add`, as in {MOVE}",
     )

@@ -50,6 +50,11 @@ def _describe(snapshot: Snapshot, member: Space) -> str:
 
 
 def _remedy(snapshot: Snapshot, member: Space) -> str:
+    if snapshot.members.is_run_by_nodes:
+        return (
+            f"the nodes defragment etcd and clear its alarm. If a database stays above {FILLING:.0%}, restart each "
+            f"node in turn with `--etcd-quota {2 * max(member.quota, member.size)}`, or see 'Space' in docs/etcd.md"
+        )
     etcdctl = f"etcdctl --endpoints {','.join(each.url for each in snapshot.space)} --command-timeout 10m"
     return (
         f"drop old versions with `{etcdctl} compact --physical {member.revision}`, which fails harmlessly if there are "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -81,7 +82,8 @@ class EtcdDriver(RecordDriver):
             await super().close()
 
     async def check_members(self) -> Members:
-        return await self._members.check(self._link.pin.instance_id)
+        members = await self._members.check(self._link.pin.instance_id)
+        return replace(members, is_run_by_nodes=self._follower.is_following)
 
     async def check_space(self) -> list[Space]:
         return await self._members.space()

@@ -47,6 +47,10 @@ class Follower:
             connection.use([*known])  # selects one of them for the first attempt
             connection.use([*dict.fromkeys([*known, *given])])
 
+    @property
+    def is_following(self) -> bool:
+        return bool(self._known) and not self._is_foreign
+
     def note_disconnect(self) -> None:
         self._moved.set()
 
@@ -69,14 +73,14 @@ class Follower:
         try:
             members = (await self._connection.call(MEMBER_LIST, {})).members
         except StoreRefused:
-            members = []
+            return False
         except MetadataError:
             if self._runtime.now() - self._confirmed_at > FALLBACK_SECONDS:
                 self._connection.use([*dict.fromkeys([*self._known, *self._given])])
             return True
         voters = [each for each in members if each.client_urls and not each.is_learner]
-        self._is_foreign = not (voters and all(each.name.startswith(NAME_PREFIX) for each in voters))
-        if not self._is_foreign:
+        self._is_foreign = not all(each.name.startswith(NAME_PREFIX) for each in voters)
+        if voters and not self._is_foreign:
             self._known[:] = sorted(each.client_urls[0].removeprefix("https://") for each in voters)
             self._confirmed_at = self._runtime.now()
             self._connection.use([*self._known])

@@ -23,6 +23,7 @@ from ...administration.progress import ProgressCallback
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, ConfigurationError, ServiceUnavailable, UnsafeOperationError, text_of
 from ...metadata import open_driver
+from ...metadata.formats.backup import BackupError
 from ...runtime import Runtime
 from ...runtime.ports import HOST, free_port
 from ...security.cluster_ca import ClusterCa
@@ -31,7 +32,7 @@ from ..directory import NodeDirectory
 from ..join_file import JoinFile
 from .process import EtcdProcess
 from .program import Program
-from .registry import CALL_SECONDS, CLUSTER, CLUSTER_RECORD, STATES, ClusterRecord, Registry
+from .registry import ACTIVE, CALL_SECONDS, CLUSTER, CLUSTER_RECORD, STATES, ClusterRecord, Registry
 from .storage import MemberStorage
 
 START_SECONDS = 600.0
@@ -87,9 +88,18 @@ class Former:
             await self._check_name(join)
             await self._require_stopped(join)
             self._work.mkdir(0o700, exist_ok=True)
-            sources = [*backups] or ([self._directory.backups] if self._directory.has_backups() else [])
-            if use_member and storage.has_data:
+            if not storage.record.member_version:  # an earlier run may have ended just after its commit
+                storage.set_aside_unused()
+            sources = [*backups]
+            if use_member and storage.has_log(storage.last_served):
                 sources.append(await self._back_up_member(join, storage))
+            if not backups and self._directory.has_backups():
+                try:
+                    sources.append(choose_backup(self._runtime.files, str(self._directory.backups)).path)
+                except BackupError as error:
+                    if not sources:
+                        raise BackupError(f"{error}. The option for that is --backup") from None
+                    self._say(f"not using {self._directory.backups}: {error}")
             if not sources:
                 raise ConfigurationError(
                     f"{self._directory.path} has neither etcd's data nor a backup: run this on a machine that has, "
@@ -160,7 +170,7 @@ class Former:
         storage.remove(copy)
         backup.unlink(missing_ok=True)
         try:
-            await asyncio.to_thread(shutil.copytree, storage.data, copy)
+            await asyncio.to_thread(shutil.copytree, storage.last_served, copy)
             async with self._private_etcd(join, copy, "--force-new-cluster") as etcd:
                 await etcd.admin.backup(backup, progress=self._progress)
         except BookKeeperError as error:
@@ -181,13 +191,15 @@ class Former:
             else:
                 await etcd.admin.restore(await etcd.admin.plan_restore(backup), progress=self._progress)
             for host, state in storage.record.states.items():
-                await etcd.registry.put(HOST, STATES + host, state.encode())
+                await etcd.registry.put(HOST, STATES + host, (ACTIVE if host == join.host else state).encode())
             await etcd.registry.put(HOST, CLUSTER, CLUSTER_RECORD.encode(ClusterRecord(join.cluster, generation)))
         files.rename(str(data), str(storage.data_of(etcd.member)))
         storage.sync_directories(etcd.member)
-        version = self._program.version
+        unused = storage.data if storage.data != storage.last_served else None
         record = replace(storage.record, generation=generation, member=etcd.member, hosts=join.hosts)
-        storage.save(replace(record, cluster_version=version[:2], member_version=version))
+        storage.save(replace(record, cluster_version=self._program.version[:2], member_version=()))
+        if unused:
+            storage.remove(unused)
         storage.set_aside_unused()
         storage.remove(self._work)
 

@@ -24,7 +24,7 @@ REPEAT_SECONDS = 60.0
 
 MAX_KINDS = 200
 
-_ROUTINE = ("simple token is not cryptographically signed", "Running http and grpc server on single port")
+_ROUTINE = ("simple token is not", "grpc server on single port", "TCP streaming connection", "lease not found")
 
 
 class EtcdProcess:
@@ -74,7 +74,7 @@ class EtcdProcess:
             with suppress(ValueError):  # the line is too long
                 line = (await self._process.stdout.readline()).decode(errors="replace").strip()
                 kind, text = _parse(line)
-                if text and not kind.startswith(_ROUTINE):
+                if text and not any(each in text for each in _ROUTINE):
                     self._log(kind, text)
                     self.last_message = self.last_message if has_panicked else text[:500]
                     has_panicked |= line.startswith("panic:")  # only its stack follows

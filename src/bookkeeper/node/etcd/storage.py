@@ -36,7 +36,7 @@ class MachineRecord:
     """The state of each machine. A recovery takes them from here, because backups omit them."""
     cluster_version: tuple[int, ...] = ()
     member_version: tuple[int, ...] = ()
-    """The version of etcd that last served from the member's data."""
+    """The version of etcd that last served from the member's data, or () if none has."""
 
 
 RECORD = RecordFormat(
@@ -74,7 +74,15 @@ class MemberStorage:
     @property
     def has_data(self) -> bool:
         """Whether etcd would resume the member. Without a log, it would join under the same id as if it were new."""
-        log = str(self.data / "member" / "wal")
+        return self.has_log(self.data)
+
+    @property
+    def last_served(self) -> Path:
+        """The data that a recovery starts from. A repeated one must not take its own result for the survivor."""
+        return self.data if self.record.member_version else self.former
+
+    def has_log(self, data: Path) -> bool:
+        log = str(data / "member" / "wal")
         return self._files.exists(log) and any(name.endswith(".wal") for name in self._files.listdir(log))
 
     def save(self, record: MachineRecord) -> None:
