@@ -105,6 +105,7 @@ class TlsContext:
         self._checked_at = now()
         self._versions = options.file_versions()  # before reading, so that a concurrent change is noticed
         self._context, self._expiries = _build(options, server)
+        self._withdrawals = 0
 
     def current(self) -> ssl.SSLContext:
         """Reload if that is due. Unusable files, as in the middle of a rotation, leave the old context in use."""
@@ -113,13 +114,19 @@ class TlsContext:
             versions = self.options.file_versions()
             if versions != self._versions:
                 try:
-                    self._context, self._expiries = _build(self.options, self._server)
+                    context, self._expiries = _build(self.options, self._server)
                 except ConfigurationError as error:
                     log.warning("keeping the previous TLS certificates: %s", error)
                 else:
-                    self._versions = versions
+                    self._withdrawals += not {*self._context.get_ca_certs(True)} <= {*context.get_ca_certs(True)}
+                    self._context, self._versions = context, versions
                     log.info("reloaded the TLS certificates")
         return self._context
+
+    def withdrawals(self) -> int:
+        """Return how many reloads have removed a CA. Earlier connections may belong to peers that are now refused."""
+        self.current()
+        return self._withdrawals
 
     def expiries(self) -> dict[str, int]:
         """Of this side's certificate chain and of the CA that issued it; see the function `expiries`."""
@@ -138,13 +145,17 @@ def expiries(contexts: Iterable[TlsContext]) -> dict[str, int]:
 
 async def presented_expiry(client: TlsContext, host: str, port: int, timeout: float) -> int | None:
     """Return when a server's certificate expires, in ms since 1970, or None if the handshake fails."""
-    try:
+    certificate = None
+    with suppress(OSError):
         async with asyncio.timeout(timeout):
             _, writer = await asyncio.open_connection(host, port, ssl=client.current())
-    except OSError:
-        return None
-    certificate = writer.get_extra_info("peercert")
-    writer.transport.abort()
+            try:
+                certificate = writer.get_extra_info("peercert")
+                writer.close()
+                await writer.wait_closed()  # or the server may log a failed handshake
+            except BaseException:
+                writer.transport.abort()
+                raise
     return int(ssl.cert_time_to_seconds(certificate["notAfter"])) * 1000 if certificate else None
 
 

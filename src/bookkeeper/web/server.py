@@ -84,10 +84,12 @@ class AdminServer:
                 self.look()
 
     def look(self) -> None:
-        """Close the connections that have been idle for `IDLE_CHECKS`."""
+        """Close the connections that have been idle for `IDLE_CHECKS`, or whose CA may no longer be trusted."""
         for connection, starter in list(self._connections.items()):
             connection.quiet_ticks += 1
-            if connection.serving is None and connection.quiet_ticks > IDLE_CHECKS:
+            if starter is not None and starter.is_outdated:
+                starter.close()
+            elif connection.serving is None and connection.quiet_ticks > IDLE_CHECKS:
                 connection.expire()
                 if starter is not None:
                     starter.close()

@@ -17,6 +17,12 @@ class TlsStarter(asyncio.Protocol):
         self._tls = tls
         self._server_hostname = server_hostname
         self._transport: TlsTransport | None = None
+        self._withdrawals = tls.withdrawals()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a CA has left the trust store since this connection was made."""
+        return self._tls.withdrawals() != self._withdrawals
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw = cast(asyncio.Transport, transport)

@@ -19,6 +19,8 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.security.cluster_ca import ClusterCa
 from bookkeeper.security.secret_files import require_private, write_secret
 from bookkeeper.security.settings import BookieSecurity, ClientSecurity
+from bookkeeper.web.messages import text
+from bookkeeper.web.security import secured_server
 
 
 class Machine:
@@ -161,9 +163,9 @@ async def test_the_old_ca_is_dropped_on_request_and_reported_after_the_restart(t
 
 def test_a_damaged_ca_is_refused_without_showing_it(ca):
     key, _, _ = ca.encode().partition("-----BEGIN CERT")
-    for text in ("", key, ca.encode()[:-50], key + ClusterCa.create().pem.decode()):
+    for damaged in ("", key, ca.encode()[:-50], key + ClusterCa.create().pem.decode()):
         with pytest.raises(ConfigurationError, match=r"^the CA in x\.join is damaged: copy the file again$"):
-            ClusterCa.decode(text, "x.join")
+            ClusterCa.decode(damaged, "x.join")
 
 
 def test_a_secret_is_neither_overwritten_nor_accepted_when_readable_by_others(tmp_path):
@@ -201,3 +203,38 @@ def test_a_secure_broker_advertises_the_address_of_its_certificate(tmp_path):
 def test_settings_that_defeat_the_defaults_are_refused(tmp_path, key):
     with pytest.raises(ConfigurationError, match=key):
         secure_settings(tmp_path, "host1", {key: ":1"}, broker=True)
+
+
+def test_a_client_that_keeps_the_first_ca_trusts_four_successors(machine, ca, tmp_path):
+    write_secret(first := tmp_path / "first.crt", ca.pem)
+    for is_trusted in (True, True, True, True, False):
+        machine.carry(machine.ca.successor())
+        assert machine.serves(machine.settings | {"tlsTrustStore": str(first)}) == is_trusted
+
+
+async def test_dropping_a_ca_ends_open_http_connections(machine, ca):
+    """The status address belongs to the node's own process, which a replacement does not restart."""
+
+    async def metrics(_):
+        return text("data")
+
+    async def scrape():
+        server.tls._checked_at -= 1
+        server.look()
+        writer.write(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await reader.readuntil(b"data")
+
+    server = secured_server(RealRuntime(), ServerConfiguration(**machine.settings), "127.0.0.1", {"/metrics": metrics})
+    await server.start("127.0.0.1", 0)
+    context = ClientSecurity(ClientConfiguration(**machine.settings)).tls.current()
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
+    try:
+        await scrape()
+        machine.carry(ca.successor())
+        await scrape()
+        write_secret(machine.path / "ca.crt", machine.ca.pem)
+        with pytest.raises((asyncio.IncompleteReadError, OSError)):
+            await scrape()
+    finally:
+        writer.close()
+        await server.close()
