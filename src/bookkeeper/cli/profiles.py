@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from .. import open_namespace
+from .. import InvalidAclError, open_namespace
 from ..errors import ConfigurationError
 from ..node.ca_replacement import open_cluster
 from ..node.profiles import Grants, Profile, Profiles, check_name
@@ -49,11 +49,12 @@ def create_command(
     With --kafka, write settings for Java's and librdkafka's clients instead, which allow only what you ask for.
     """
     grants = Grants(read or (), write or (), group or (), transactional_id or ())
-    with failing_on(ConfigurationError):
+    with failing_on(ConfigurationError), failing_on(InvalidAclError):
         check_name(name)
-    if kafka and not any(grants):
+        acls = list(grants.acls(f"User:{name}"))
+    if kafka and not acls:
         fail("this profile would allow nothing: pass --write TOPIC, or --read TOPIC with --group NAME", EXIT_USAGE)
-    if any(grants) and not kafka:
+    if acls and not kafka:
         fail("only brokers can restrict a client to topics and groups: add --kafka", EXIT_USAGE)
     if kafka:
         files = _run(join, namespace, lambda profiles: profiles.create_kafka(name, grants, out, replace=replace))

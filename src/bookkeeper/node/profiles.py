@@ -2,7 +2,7 @@
 
 A native profile is a certificate, which is valid for as long as its CA. Its record serves only for listing:
 
-    /.profiles/<name>    a JSON object with `"v": 1` and the fingerprint of that CA
+    <namespace>/.profiles/<name>    a JSON object with `"v": 1` and the fingerprint of that CA
 
 A Kafka profile has no record besides its SCRAM user, `profile.<name>.<random>`, and that user's ACLs. Brokers check a
 password only at login, so a user name is never used again: its ACLs would revive a revoked profile's open connections.
@@ -25,7 +25,7 @@ from ..streams.topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, Pat
 from ..streams.topics.members import read_brokers
 from .ca_replacement import JoinedCluster
 
-DIRECTORY = "/.profiles"
+DIRECTORY = ".profiles"
 LISTENER = "SASL_SSL"
 
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,49}"
@@ -85,13 +85,14 @@ class Profiles:
     def __init__(self, cluster: JoinedCluster, namespace: Namespace) -> None:
         self._cluster = cluster
         self._namespace = namespace
-        self._tree = cluster.driver.tree
+        self._tree = namespace.context.tree
+        self._directory = f"{namespace.path}/{DIRECTORY}"  # backups cover only namespaces
         self._ca = cluster.join.authority()
 
     async def create_native(self, name: str, out: Path, *, replace: bool) -> list[Path]:
         files = {out / f"{name}.profile": native_profile(name, self._cluster.join.uri, self._ca)}
         await self._check_new(name, "native", files, replace)
-        await self._tree.make(path := f"{DIRECTORY}/{name}")
+        await self._tree.make(path := f"{self._directory}/{name}")
         await self._tree.write(path, _FORMAT.encode(_Record(self._ca.fingerprint)))
         return _write(files)
 
@@ -132,11 +133,11 @@ class Profiles:
         return sorted([*await self._native(), *await self._kafka()])
 
     async def _native(self) -> list[Profile]:
-        if (listing := await self._tree.children(DIRECTORY)) is None or not listing.names:
+        if (listing := await self._tree.children(self._directory)) is None or not listing.names:
             return []
         own, found = self._ca.fingerprint, []
         replacing = await self._cluster.machines_where(lambda it: it.ca != own or not it.exclusive, unreported=True)
-        nodes = await self._tree.get_fresh([f"{DIRECTORY}/{name}" for name in listing.names])
+        nodes = await self._tree.get_fresh([f"{self._directory}/{name}" for name in listing.names])
         for name, node in zip(listing.names, nodes, strict=True):
             if node and (record := _FORMAT.decode_or_none(node.data)):
                 state = "valid" if record.ca == own else "other CA" if replacing else "revoked"
@@ -160,7 +161,7 @@ class Profiles:
         if kafka := [each for each in found if each.kind == "kafka"]:
             await self._remove_users(kafka)
         elif found[0].state == "revoked":
-            await self._tree.delete(f"{DIRECTORY}/{name}")
+            await self._tree.delete(f"{self._directory}/{name}")
         else:
             raise UnsafeOperationError(
                 f"{name} is a native profile, which only a new CA shuts out: complete `bookkeeper cluster replace-ca`. "

@@ -4,9 +4,12 @@ import pickle
 import shutil
 
 import pytest
+from typer.testing import CliRunner
 
 import bookkeeper.sync
 from bookkeeper import ClientConfiguration, ConfigurationError
+from bookkeeper.cli.app import app
+from bookkeeper.node.profiles import Grants
 from bookkeeper.security.cluster_ca import ClusterCa
 from bookkeeper.security.profiles import native_profile
 from bookkeeper.security.secret_files import write_secret
@@ -90,3 +93,29 @@ def test_an_executor_gets_only_the_path_and_finds_a_copy_in_its_directory(profil
         pickle.loads(task).configuration()
     monkeypatch.chdir(executor)
     assert pickle.loads(task).configuration().etcdKeyFile == str(executor / profile.name)
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("../app", "no profile name"),
+        ("app --read orders", "add --kafka"),
+        ("app --kafka", "would allow nothing"),
+        ("app --kafka --read a,b", "one name per option"),
+        ("app --kafka --group a*b", "one name per option"),
+        ("app --kafka --group=", "needs a literal or prefixed"),
+    ],
+)
+def test_an_invalid_request_is_refused_before_connecting(words, reason, tmp_path):
+    result = CliRunner().invoke(app, ["profile", "create", *words.split(), "--join", str(tmp_path / "missing")])
+    assert result.exit_code == 2
+    assert reason in " ".join(result.output.split())
+
+
+def test_a_final_star_is_a_prefix_unless_it_stands_alone():
+    acls = Grants(read=["*", "a*", "b"]).acls("User:u")
+    assert [f"{each.pattern_type.label} {each.resource_name}" for each in acls] == [
+        "Literal *",
+        "Prefixed a",
+        "Literal b",
+    ]
