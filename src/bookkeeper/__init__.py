@@ -165,6 +165,10 @@ if TYPE_CHECKING:
         TopicLimitError as TopicLimitError,
         TopicNotFoundError as TopicNotFoundError,
     )
+    from .streams.topics.transactions.admin import (
+        TransactionAdmin as TransactionAdmin,
+        TransactionInfo as TransactionInfo,
+    )
     from .streams.topics.group_admin import (
         GroupAdmin as GroupAdmin,
         GroupInfo as GroupInfo,
@@ -241,6 +245,7 @@ _LAZY = {
         "TopicError TopicExistsError TopicLimitError TopicNotFoundError"
     ),
     "streams.topics.group_admin": "GroupAdmin GroupInfo GroupSummary",
+    "streams.topics.transactions.admin": "TransactionAdmin TransactionInfo",
     "streams.topics.topic_admin": "PartitionInfo TopicAdmin TopicInfo",
     "streams.writing.writer": "StreamWriter",
     "types": "BookieId DigestType LedgerState WriteFlag",

@@ -5,6 +5,8 @@ import re
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
+from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
+from bookkeeper.streams.topics.upgrade import upgrade_namespace
 
 from .cluster import BROKER
 from .history import DAY_MS, IN_LEDGERS, PARTITIONS, SINKS, STREAMS
@@ -50,6 +52,18 @@ def api(name, body=None, case="", *, refusal=None, version=None, **options):
         )
 
     return Row(f"Kafka.{name}", run, case, **{"prepare": opened, "streams": STREAMS} | options)
+
+
+async def transacting(cluster, stream):
+    await upgrade_namespace(cluster.ns)
+    await opened(cluster, stream)
+    producer = TransactionalProducer(cluster.kafka, "p")
+    assert not await producer.initialise()
+    assert not await producer.add("plain", 0)
+    assert not await producer.send_offset("old", "plain", 0)
+    fields = producer.identity | {"topics": [{"name": "plain", "partitions": [0]}]}
+    others = partition("plain") | {"group_id": "old", "transactional_ids": ["p"]}
+    return fields | others | {f"v3_and_below_{key}": value for key, value in fields.items()}
 
 
 def general(name, body=None, case="", **options):
@@ -171,6 +185,12 @@ BROKER_ROWS = [
     general("FindCoordinator", {"key": "old"}),
     general("JoinGroup", JOIN),
     *(general(name, lambda _, member: member, prepare=joined) for name in ("SyncGroup", "Heartbeat", "LeaveGroup")),
+    api("DescribeProducers", lambda topic, _: partition(topic)),
+    *(
+        general(name, lambda _, body: body, prepare=transacting)
+        for name in ("AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn", "DescribeTransactions")
+    ),
+    general("ListTransactions"),
     general("ListGroups"),
     general("DescribeGroups", {"groups": ["old", "recent"]}),
     general("DeleteGroups", {"groups_names": ["old"]}),

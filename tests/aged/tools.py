@@ -89,6 +89,7 @@ COMMAND_ROWS = [
     command("acl remove", f"{ACL} --force", prepare=lambda cluster, _: cluster.command("acl", "add", *ACL.split())),
     command("user set", "a", stdin="password\n"),
     command("user list"),
+    command("transaction list"),
     command(
         "user delete", "a --force", prepare=lambda cluster, _: cluster.command("user", "set", "a", stdin="secret\n")
     ),
@@ -144,6 +145,7 @@ COMMAND_ROWS = [
 ]
 
 NOT_RUN = {
+    "it does the work of the row for EndTxn, after replaying one log as `group reset` does": "transaction abort",
     "it runs a server, whose requests have their own rows or benchmarks": "bookie, autorecovery, broker, console",
     "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, spark demo, "
     "spark demo-pipeline",

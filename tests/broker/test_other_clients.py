@@ -66,32 +66,19 @@ def test_java_console_and_group_tools(tool, servers, name, tmp_path):
 
 def test_java_is_told_what_is_not_supported(tool, servers, name):
     assert "no ACLs" in tool("AclCommand", "--list")
-    records = (
-        "--topic",
-        name,
-        "--num-records",
-        "1",
-        "--record-size",
-        "1",
-        "--throughput",
-        "1",
-        "--transactional-id",
-        "x",
-    )
-    words = java.command("ProducerPerformance", *records, "--producer-props", f"bootstrap.servers={servers}")
-    assert "does not support transactions" in subprocess.run(words, capture_output=True, text=True, timeout=600).stderr
     new_protocol = "--consumer-property", "group.protocol=consumer"
     words = java.command("consumer.ConsoleConsumer", "--bootstrap-server", servers, "--topic", name, *new_protocol)
     assert "Processed a total of 0" in subprocess.run(words, capture_output=True, text=True, timeout=600).stderr
 
 
-def test_kafka_streams_restores_its_state_from_a_compacted_topic(tool, servers, name):
+@pytest.mark.parametrize("guarantee", ["at_least_once", "exactly_once_v2"])
+def test_kafka_streams_restores_its_state_from_a_compacted_topic(tool, servers, name, guarantee):
     producer = ck.Producer({"bootstrap.servers": servers})
     for words, expected in (("aab", ["a=1", "a=2", "b=1"]), ("ab", ["a=3", "b=2"])):
         for word in words:
             producer.produce(name, word)
         assert producer.flush(60) == 0
-        assert sorted(tool("Counts.java", name, len(words), option=None).split()) == expected
+        assert sorted(tool("Counts.java", name, len(words), guarantee, option=None).split()) == expected
 
 
 def test_franz_go(servers, name, monkeypatch):

@@ -124,9 +124,6 @@ def test_confluent_administration(servers, name):
 
 
 def test_confluent_is_told_what_is_not_supported(servers, name):
-    with pytest.raises(ck.KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED") as refused:
-        ck.Producer({"bootstrap.servers": servers, "transactional.id": name}).init_transactions(60)
-    assert refused.value.args[0].fatal()
     admin = ck_admin.AdminClient({"bootstrap.servers": servers})
     with pytest.raises(ck.KafkaException, match="no ACLs"):
         result(admin.create_acls([ck_admin.AclBinding("topic", name, "literal", "User:a", "*", "read", "allow")]))

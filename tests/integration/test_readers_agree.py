@@ -1,4 +1,4 @@
-"""Every reader returns the same records from every kind of segment, and omits those that `History.visibility` hides.
+"""Every reader returns the same records from every kind of segment, and omits aborted ones.
 
 Spark's data source is called as Spark calls it, without a JVM.
 """
@@ -36,7 +36,10 @@ from bookkeeper.spark.source import BookKeeperDataSource
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.formats.visibility import ALL_VISIBLE, Visibility
-from bookkeeper.streams.reading.history import History
+from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.topics.transactions.restoring import complete_notices
+from bookkeeper.streams.topics.transactions.stable import StableOffset
 from bookkeeper.testing import EmbeddedCluster
 from tests.support import sink, tables
 from tests.unit.spark.test_compacted import plan, rows
@@ -76,6 +79,12 @@ class Case:
         self.stored = {at: self.record(at) for at in range(len(KEYS))}
         namespace.create(name)
         self.set_policy()
+        if name.endswith("hidden"):
+            self.run(self.hide)
+
+    async def hide(self, namespace):
+        await complete_notices(namespace)
+        await (await Stream.load(namespace.context, self.name)).history.decisions.index.add(HIDDEN.hidden(0, len(KEYS)))
 
     def record(self, at, padding=0):
         value = json.dumps({"at": at, "text": "x" * padding}).encode()
@@ -135,7 +144,9 @@ class Case:
         self.set_policy(compaction=CompactionPolicy(grace=0))
         self.namespace.compact(self.name, force=True)
         newest = {key: at for at, key, _ in self.expected() if key}
-        self.stored = {at: each for at, each in self.stored.items() if at >= newest.get(each.key, at)}
+        self.stored = {
+            at: each for at, each in self.stored.items() if at >= newest.get(each.key, at) and self.shows(at)
+        }
 
     def merged(self):
         self.completed()
@@ -206,11 +217,19 @@ def spark_read(options, columns=("offset", "key", "value")):
 
 @pytest.fixture(scope="module")
 def cluster():
-    async def visibility(history):
-        return HIDDEN if history._paths and history._paths.name.endswith("hidden") else ALL_VISIBLE
+    """Streams that hide records get the version for transactions, and an index, whichever writer they have."""
+
+    def load(self, real=NamedSegments.load):
+        self.transactional = self._name.endswith("hidden")
+        return real(self)
+
+    def enable(self, real=StableOffset.enable, **given):
+        real(self, **given)
+        self.committed_from = HIDDEN.bounds[-1]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(History, "visibility", visibility)  # the only change that hiding takes
+        patch.setattr(NamedSegments, "load", load)
+        patch.setattr(StableOffset, "enable", enable)
         with EmbeddedCluster(3, brokers=1, broker_settings={"auto.create.topics.enable": False}) as started:
             yield started
             close_idle()

@@ -15,6 +15,9 @@ YEAR_MS = 366 * 24 * 3600 * 1000
 MACHINES = ("w", "r", *BOOKIES)
 
 READERS = {
+    "streams/topics/transactions/admin.py": "a transaction's age for display, while the bookies give no time",
+    "broker/apis/transactions.py": "filters a listing by age",
+    "broker/partitions/partition.py": "the time of a producer's last use, for display",
     "node/certificates.py": "when to renew its own certificate; TLS needs clocks that agree within a day",
     "http_api/metrics/cluster.py": "the ages of the oldest repair mark and the newest backup, for alerts",
     "bookie/host/disk_report.py": "the time of a disk report, for display",

@@ -103,6 +103,10 @@ class BrokerConfiguration(BaseModel):
     """The rate limit of compaction. Default: unlimited."""
     producer_id_expiration_ms: int = Field(86_400_000, ge=1)
     """The time after which a partition forgets an idle idempotent producer."""
+    transaction_max_timeout_ms: int = Field(900_000, ge=1)
+    """The highest `transaction.timeout.ms` that a producer may ask for."""
+    transactional_id_expiration_ms: int = Field(604_800_000, ge=1)
+    """The time after which an unused transactional id is forgotten, but at least five minutes."""
 
     group_initial_rebalance_delay_ms: int = Field(3000, ge=0)
     """The time that an empty group waits for more members. Local and embedded clusters use 0."""

@@ -14,6 +14,7 @@ from ..streams.topics.errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
+from ..streams.topics.transactions.rules import Reason, Refused
 
 MAX_MESSAGE_LENGTH = 2000
 
@@ -60,8 +61,13 @@ class Code(IntEnum):
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45
     DUPLICATE_SEQUENCE_NUMBER = 46
     INVALID_PRODUCER_EPOCH = 47
+    INVALID_TXN_STATE = 48
+    INVALID_PRODUCER_ID_MAPPING = 49
+    INVALID_TRANSACTION_TIMEOUT = 50
+    CONCURRENT_TRANSACTIONS = 51
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     SECURITY_DISABLED = 54
+    OPERATION_NOT_ATTEMPTED = 55
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
     NON_EMPTY_GROUP = 68
@@ -77,10 +83,13 @@ class Code(IntEnum):
     NO_REASSIGNMENT_IN_PROGRESS = 85
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
+    UNSTABLE_OFFSET_COMMIT = 88
+    PRODUCER_FENCED = 90
     RESOURCE_NOT_FOUND = 91
     DUPLICATE_RESOURCE = 92
     UNACCEPTABLE_CREDENTIAL = 93
     UNKNOWN_TOPIC_ID = 100
+    TRANSACTIONAL_ID_NOT_FOUND = 105
     MISMATCHED_ENDPOINT_TYPE = 114
 
 
@@ -115,14 +124,19 @@ _CODES: dict[type[BaseException], Code] = {
     NotEnoughBookiesError: Code.NOT_ENOUGH_REPLICAS,
 }
 
+_REFUSALS = {
+    Reason.UNKNOWN_PRODUCER: Code.INVALID_PRODUCER_ID_MAPPING,
+    Reason.FENCED: Code.INVALID_PRODUCER_EPOCH,
+    Reason.BUSY: Code.CONCURRENT_TRANSACTIONS,
+    Reason.WRONG_STATE: Code.INVALID_TXN_STATE,
+    Reason.TOO_LARGE: Code.POLICY_VIOLATION,
+}
+
 
 def kafka_error(error: BaseException, default: Code) -> KafkaError:
     """Convert an exception to a Kafka error. `default` should be a code that clients retry for the API in question."""
     if isinstance(error, KafkaError):
         return error
+    if isinstance(error, Refused):
+        return KafkaError(_REFUSALS[error.reason], str(error))
     return KafkaError(_CODES.get(type(error), default), str(error))
-
-
-def transactions_refused(code: Code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED) -> KafkaError:
-    """Return the error that rejects Kafka transactions, with a code that makes clients fail instead of retrying."""
-    return KafkaError(code, "this broker does not support transactions: unset transactional.id")

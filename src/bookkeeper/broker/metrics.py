@@ -28,7 +28,7 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
 
     async def metrics(_request: Request) -> Reply:
         out = Exposition(windows)
-        for export in (_cluster, _clients, _authorization, _partitions, _cleaner, _groups):
+        for export in (_cluster, _clients, _authorization, _partitions, _cleaner, _groups, _transactions):
             export(broker, out)
         process_metrics(runtime.files, started_ms, out)
         return Reply(200, out.page().encode(), METRICS)
@@ -98,6 +98,8 @@ def _partitions(broker: Broker, out: Exposition) -> None:
             labels = {"topic": partition.topic.name, "partition": str(partition.index)}
             out.gauge("broker_log_start_offset", partition.log.start, labels)
             out.gauge("broker_log_end_offset", partition.log.end, labels)
+            if partition.stable.in_use and partition.stable.is_known:
+                out.gauge("broker_log_stable_offset", partition.stable.offset, labels)
 
 
 def _cleaner(broker: Broker, out: Exposition) -> None:
@@ -119,3 +121,15 @@ def _groups(broker: Broker, out: Exposition) -> None:
                 if topic in broker.cluster.topics and broker.cluster.topics[topic].id == committed.topic_id:
                     labels = {"group": name, "topic": topic, "partition": str(partition)}
                     out.gauge("broker_group_committed_offset", committed.offset, labels)
+
+
+def _transactions(broker: Broker, out: Exposition) -> None:
+    ages = [
+        (max(broker.runtime.wall_ms() - each.time_ms, 0) / 1000, each.name)
+        for coordinator in broker.coordinators.open.values()
+        if coordinator.transactions is not None
+        for each in coordinator.transactions.unfinished
+    ]
+    out.gauge("broker_unfinished_transactions", len(ages))
+    for age, name in sorted(ages)[-1:]:
+        out.gauge("broker_oldest_transaction_seconds", age, {"transactional_id": name})

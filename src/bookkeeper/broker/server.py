@@ -14,6 +14,8 @@ from .. import Namespace
 from ..runtime import TaskScope
 from ..security.tls import TlsContext
 from ..streams.topics.members import Endpoint
+from ..streams.topics.transactions.following import NoticeFollower
+from .aborts import AbortWorker
 from .access.authorizer import Authorizer
 from .access.sasl import StoredUsers, Users
 from .apis.acls import AclApis
@@ -21,6 +23,7 @@ from .apis.fetch import ConsumerApis
 from .apis.groups import GroupApis
 from .apis.produce import ProducerApis
 from .apis.topics import AdminApis
+from .apis.transactions import TransactionApis
 from .apis.users import UserApis
 from .cluster.membership import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration, Listener
@@ -67,24 +70,26 @@ class Broker:
         self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
         self.cache = TailCache(config.tail_cache_bytes)
         producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
-        shared = Shared(
-            runtime, namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors(), sending
-        )
+        self._notices = NoticeFollower(namespace)
+        ids, archives = ProducerIds(namespace), ArchiveCursors()
+        shared = Shared(runtime, namespace, config, self.cluster, ids, self.cache, archives, sending, self._notices)
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
         self.cleaner = Cleaner(shared, self.partitions)
         self.coordinators = Coordinators(shared)
         self._health = Health(shared, self.partitions, self.coordinators)
+        self._aborts = AbortWorker(shared, self.partitions, self.coordinators)
         self.traffic = Traffic()
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
         consumers = ConsumerApis(shared, self.partitions, sending, self.traffic)
         self._stored_users = StoredUsers(namespace)
         access = AclApis(self.authorizer), UserApis(self._stored_users)
+        coordinated = GroupApis(shared, self.coordinators), TransactionApis(shared, self.coordinators, self.partitions)
         uses_sasl = any(listener.sasl for listener in config.bound())
         self.service = Service(
             runtime,
             config,
-            _handlers(producers, consumers, AdminApis(shared), GroupApis(shared, self.coordinators), *access),
+            _handlers(producers, consumers, AdminApis(shared), *coordinated, *access),
             producers.produce,
             Pool(config.queued_max_request_bytes),
             producing,
@@ -139,14 +144,16 @@ class Broker:
         self._retention.start()
         self.cleaner.start()
         self._health.start()
+        self._aborts.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
         log.info("broker %d serves %s", self.cluster.node_id, ", ".join(map(str, self.endpoints.values())))
 
     async def stop(self) -> None:
         """Hand the partitions and groups over, send the last responses, and close the connections. Idempotent."""
         await self._listeners.aclose()
+        await self._aborts.close()
         await self.cluster.stop()
-        parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators
+        parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators, self._notices
         await asyncio.gather(*(each.close() for each in parts))
         for close in (Connection.close, Connection.abort):
             for connection in list(self.service.connections):

@@ -40,8 +40,11 @@ class AclOptions:
     ] = None
     topic: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A topic, or * for all. Repeatable.")] = None
     group: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A group, or * for all. Repeatable.")] = None
+    transactional_id: Annotated[
+        list[str] | None, typer.Option(metavar="ID", help="A transactional id, or * for all. Repeatable.")
+    ] = None
     on_cluster: Annotated[bool, typer.Option("--cluster", help="The cluster resource.")] = False
-    prefixed: Annotated[bool, typer.Option("--prefixed", help="The topic and group names are prefixes.")] = False
+    prefixed: Annotated[bool, typer.Option("--prefixed", help="The names are prefixes.")] = False
     deny: Annotated[bool, typer.Option("--deny", help="ACLs that deny the operations.")] = False
     host: Annotated[str | None, typer.Option(metavar="IP", help="The client's IP address, or a CIDR range.")] = None
 
@@ -60,6 +63,7 @@ class AclOptions:
         """Return the (type, name, pattern type) of each resource in the options. --prefixed overrides `pattern`."""
         named = [(ResourceType.TOPIC, name) for name in self.topic or ()]
         named += [(ResourceType.GROUP, name) for name in self.group or ()]
+        named += [(ResourceType.TRANSACTIONAL_ID, name) for name in self.transactional_id or ()]
         found = [(kind, name, PatternType.PREFIXED if self.prefixed else pattern) for kind, name in named]
         return found + [(ResourceType.CLUSTER, CLUSTER_NAME, pattern)] * self.on_cluster
 

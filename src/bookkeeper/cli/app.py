@@ -61,6 +61,7 @@ SUBJECTS = {
         "topic": CommandInfo("topics", "topic_app", "Manage, read and write Kafka topics."),
         "group": CommandInfo("topics", "group_app", "List, inspect, reset and delete Kafka consumer groups."),
         "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
+        "transaction": CommandInfo("transactions", "app", "List and abort Kafka's unfinished transactions."),
         "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
     },
     "Servers": {

@@ -35,6 +35,7 @@ SWITCHES = {
     "replacing": "bookies are formatted or rolled back",
     "failing_disks": "disks fail for good, beside autorecovery and rebalancing",
     "compacting": "with --workload combined: compact keyed streams or a topic in every run",
+    "transacting": "with --workload combined: run Kafka's transactions in place of the other applications",
     "restoring": "with --workload combined: destroy and restore the metadata store under streams in every run",
     "production": "with --workload combined: default settings, well-filled disks and an operator; else in odd seeds",
     "stale_reads": "ledger metadata is read from lagging replicas",

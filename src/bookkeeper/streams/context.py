@@ -15,6 +15,7 @@ from .retention.policies import StreamPolicy
 from .segments.ledgers import Replication, StreamLedgers
 from .segments.receipts import Receipts
 from .settings import SettingsRecord, StreamSettings
+from .transactions.notices import Notices
 
 
 class NamespaceContext:
@@ -40,6 +41,7 @@ class NamespaceContext:
         self.federation = Federation(tree, path) if federated else None
         self.ledgers = StreamLedgers(client, replication or Replication())
         self.defaults = SettingsRecord(tree, path)
+        self.notices = Notices(tree, path)
         self._uses_stored_replication = replication is None
         self._client_id = client_id or self.runtime.hostname()
 

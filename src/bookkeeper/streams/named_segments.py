@@ -20,7 +20,7 @@ from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError
 from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
 from .formats.label import Kind, Label, LedgerLabel, StreamLabel
-from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, encode_segment
+from .formats.segment import PRODUCER_STATE, TAGGED, TIME_CONFIRMED, TRANSACTIONAL, SegmentMetadata, encode_segment
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
@@ -68,6 +68,8 @@ class NamedSegments:
         self._life: int | None = None
         self.new_status = 0
         """Status flags for the segments that `start` creates."""
+        self.transactional = False
+        """Whether new segments get the version for transactions. All do that follow such a segment."""
         self.description: StreamLabel | None = None
         """The stream's part of each new segment's label. Without it, segments get no label."""
         self.attached: Sequence[SegmentMetadata] = ()
@@ -128,6 +130,7 @@ class NamedSegments:
         segments = await self._segments(head, allocator)
         allocator.protect(segment.ledger_id for segment in segments)
         self._last = segments[-1] if segments else None
+        self.transactional |= any(each.transactional for each in segments[-1:])
         self._last_completed = next((each for each in reversed(segments) if each.completed), None)
         self._tagged = self._tagged or any(segment.status & TAGGED for segment in segments)
         if self._reloaded:
@@ -175,6 +178,10 @@ class NamedSegments:
         """Raise `NotOwnerError` if another client has changed the stream. This client's own changes are ignored."""
         if self._life is None:
             return
+        if self.transactional and self.new_status & PRODUCER_STATE:
+            raise NotOwnerError(
+                f"a transaction in stream {self._name} may have been aborted while its lock was not held"
+            )
         own = self._own
         try:
             life, segments = (await self._logs.load(self._name)).life, await self.listed(NEWEST)
@@ -199,7 +206,7 @@ class NamedSegments:
         for segment in segments:
             tagged = reused or needs_tag(previous, segment.ledger_id)
             found.append(previous := replace(segment, status=segment.status | TAGGED) if tagged else segment)
-        return found
+        return [replace(each, version=TRANSACTIONAL) for each in found] if self.transactional else found
 
     async def _with_confirmed_times(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         now = await self._ledgers.clock.read()

@@ -24,6 +24,7 @@ if TYPE_CHECKING:  # loaded on first use, so that programs without topics start 
     from .topics.access_admin import AclAdmin, UserAdmin
     from .topics.group_admin import GroupAdmin
     from .topics.topic_admin import TopicAdmin
+    from .topics.transactions.admin import TransactionAdmin
 
 
 class Namespace(Streams):
@@ -36,6 +37,12 @@ class Namespace(Streams):
             await roll_forward(self.context.client, passwords=[self.context.ledgers.replication.password])
 
         return roll
+
+    async def _finish_transactions(self) -> None:
+        if await self.context.tree.get(self.context.notices.root) is not None:
+            from .topics.transactions.admin import finish_unattended
+
+            await finish_unattended(self)
 
     @cached_property
     def topics(self) -> TopicAdmin:
@@ -50,6 +57,13 @@ class Namespace(Streams):
         from .topics.group_admin import GroupAdmin
 
         return GroupAdmin(self)
+
+    @cached_property
+    def transactions(self) -> TransactionAdmin:
+        """The unfinished Kafka transactions."""
+        from .topics.transactions.admin import TransactionAdmin
+
+        return TransactionAdmin(self)
 
     @cached_property
     def acls(self) -> AclAdmin:

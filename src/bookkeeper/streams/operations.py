@@ -184,7 +184,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
 
         A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call. Raises
         `StreamNotFoundError`, `StreamExistsError`, `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded
-        segments.
+        segments or records of Kafka's transactions.
         """
         await rename_stream(self.context, old, new, lock_timeout)
 
@@ -354,7 +354,14 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         """
         _check_grace(orphan_grace)
         await self.context.gate.enter()
+        try:
+            await self._finish_transactions()
+        except BookKeeperError as error:
+            log.warning("could not finish Kafka's overdue transactions: %s", error)
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
+
+    async def _finish_transactions(self) -> None:
+        """Overridden by `Namespace`, which knows topics."""
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
         """Call `maintain` every `interval` seconds until cancelled.

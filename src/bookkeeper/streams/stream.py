@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from ..errors import BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
+from ..errors import BKError, BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
 from ..metadata.tree import Create, Listing
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.ledgers import Leftovers, list_leftovers
@@ -117,10 +117,11 @@ class Stream:
         *,
         reopen_timeout: float = 0.0,
         status: int = 0,
+        transactional: bool = False,
     ) -> StreamWriter:
         """Recover the stream and open a writer. The stream's write lock, `lock`, is released when the writer ends or
         cannot be opened. The function `policy` derives the writer's settings from the stream's stored policy, and
-        `status` gives the flags to set in each new segment's metadata."""
+        `status` and `transactional` give the flags and the version of each new segment."""
         try:
             description = await self.settings.describe(self.records)
             stored, schema = policy_of(description), schema_in(description.settings)
@@ -130,7 +131,7 @@ class Stream:
         stores_groups = self.name.startswith(f"{GROUP_LOGS}/")  # consumers must be able to drain a full cluster
         store = self.segments.owned(lock, self.context.ledgers_for(stored).prioritised(stores_groups))
         store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
-        store.description = description
+        store.description, store.transactional = description, transactional
         runtime, keyed = self.context.runtime, stored.codec is Codec.KV1
         writer = await open_writer(
             runtime, store, policy(stored), keyed=keyed, schema=schema, reopen_timeout=reopen_timeout, lock=lock
@@ -183,6 +184,7 @@ class Stream:
 
         async def clear(life: int) -> None:
             await self.offloads.clear(life)
+            await self.history.decisions.index.prune()
             await leftovers.clear(self.segments.check_identity)
 
         try:
@@ -261,6 +263,9 @@ class Stream:
         truncation = self.truncation()
         if before.tag is not None:
             check_position(await self.history.near(before), before)
+        with suppress(BKError):  # truncation is the way to give up unreadable records
+            if undecided := await self.history.first_undecided(await self.segments.listed(NEWEST)):
+                before = min(before, undecided.position)
         await self.warn_of_unread(before)
         begins = await truncation.truncate(before.tagged(None))
         return Retained(begins, await truncation.free() if delete else ())
@@ -313,7 +318,8 @@ class Stream:
                 return False
             return in_force is None or await in_force()
 
-        runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=may_delete)
+        runtime = self.context.runtime
+        apply = partial(self.truncation().apply, policy, in_force=may_delete, decided=self.history.decided)
         if policy.age_limit is not None:
             await self._complete_expired(policy.age_limit)
         if policy.max_age is None or policy.mode is RetentionMode.NONE:
@@ -347,6 +353,10 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
     try:
         if await OffloadIndex(context.tree, source).load():
             raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
+        with suppress(StreamMetadataError):  # an interrupted rename has passed this check
+            newest = await (await Stream.load(context, old)).segments.listed(NEWEST)
+            if newest and newest[-1].transactional and not await context.gate.check():
+                raise Unsupported(f"stream {old} cannot be renamed: Kafka's transactions refer to it by its name")
         paths = [each.path for each in await list_leftovers(context.tree, source)]
         nodes = zip(paths, await context.tree.get_many(paths), strict=True)
         if not context.tree.limits.fits(4 * [Create(path, node.data) for path, node in nodes if node is not None]):

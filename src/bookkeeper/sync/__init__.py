@@ -21,7 +21,7 @@ Names, arguments and errors match the asyncio API. Futures are `concurrent.futur
 
 from .admin import Admin, connect_admin
 from .client import BookKeeper, connect
-from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
+from .kafka import AclAdmin, GroupAdmin, TopicAdmin, TransactionAdmin, UserAdmin
 from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
 from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWriter, Subscriptions, open_namespace
 
@@ -40,6 +40,7 @@ __all__ = [
     "StreamWriter",
     "Subscriptions",
     "TopicAdmin",
+    "TransactionAdmin",
     "UserAdmin",
     "connect",
     "connect_admin",

@@ -3,6 +3,7 @@
 from .. import AclAdmin as AsyncAclAdmin
 from .. import GroupAdmin as AsyncGroupAdmin
 from .. import TopicAdmin as AsyncTopicAdmin
+from .. import TransactionAdmin as AsyncTransactionAdmin
 from .. import UserAdmin as AsyncUserAdmin
 from .operations import Operations, blocking, iterating
 
@@ -31,6 +32,13 @@ class GroupAdmin(Operations):
     info = blocking(AsyncGroupAdmin.info)
     reset = blocking(AsyncGroupAdmin.reset)
     delete = blocking(AsyncGroupAdmin.delete)
+
+
+class TransactionAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.TransactionAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncTransactionAdmin.list)
+    abort = blocking(AsyncTransactionAdmin.abort)
 
 
 class AclAdmin(Operations):

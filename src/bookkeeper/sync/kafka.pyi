@@ -3,7 +3,7 @@
 import builtins
 from collections.abc import Iterable, Sequence
 
-from .. import GroupInfo, GroupSummary, StoredUser, TopicInfo, TopicRecord
+from .. import GroupInfo, GroupSummary, StoredUser, TopicInfo, TopicRecord, TransactionInfo
 from ..streams.topics.acls import Acl, AclFilter
 from ..streams.topics.consumer import TopicStart
 from ..streams.topics.credentials import MIN_ITERATIONS
@@ -85,6 +85,12 @@ class GroupAdmin(Operations):
         """Set a stopped group's offsets, all or none, and return them by topic and partition."""
     def delete(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a stopped group with its offsets."""
+
+class TransactionAdmin(Operations):
+    def list(self, *, timeout: float | None = None) -> builtins.list[TransactionInfo]:
+        """Return the transactions that are open or being aborted, oldest first."""
+    def abort(self, transactional_id: str, *, timeout: float | None = None) -> None:
+        """Abort a producer's open transaction, which discards its records and offsets. Its commit then fails."""
 
 class AclAdmin(Operations):
     def list(self, *filters: AclFilter, timeout: float | None = None) -> builtins.list[Acl]:

@@ -69,7 +69,7 @@ from .derived import (
     StreamWriterCalls,
     SubscriptionsCalls,
 )
-from .kafka import AclAdmin, GroupAdmin, TopicAdmin, UserAdmin
+from .kafka import AclAdmin, GroupAdmin, TopicAdmin, TransactionAdmin, UserAdmin
 from .operations import Start
 
 T = TypeVar("T")
@@ -134,6 +134,7 @@ class Namespace(ClosedAtExit, NamespaceCalls):
         self.topics = TopicAdmin(namespace.topics, thread)
         """The Kafka topics."""
         self.groups = GroupAdmin(namespace.groups, thread)
+        self.transactions = TransactionAdmin(namespace.transactions, thread)
         """The Kafka consumer groups."""
         self.acls = AclAdmin(namespace.acls, thread)
         """The ACLs that brokers enforce."""

@@ -62,7 +62,7 @@ class AclGenerator(Generator):
         )
 
     def acl(self):
-        kind = self.choice([*OPERATIONS, *NAMES, ResourceType.TOPIC])
+        kind = self.choice([*NAMES, ResourceType.CLUSTER, *NAMES, ResourceType.TOPIC])
         name = self.choice(NAMES.get(kind, [CLUSTER_NAME]))
         patterns = [PatternType.LITERAL, PatternType.PREFIXED]
         acl = {

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import KEYS, VERSIONS
 
+from . import transactions
 from .merging import merge_eagerly, with_merges
 from .permitted import permission
 from .session import STORED, Session
@@ -102,7 +103,7 @@ class Comparison:
             offers.append({each["api_key"]: each for each in (await session.call("ApiVersions", 0))["api_keys"]})
             await session.close()
         self.kafka_3, self.versions = offers[1][KEYS["OffsetCommit"]]["min_version"] == 0, {}
-        for api in VERSIONS:
+        for api in (each for each in VERSIONS if each not in transactions.APIS):  # those have their own sequences
             if api != "ConsumerGroupHeartbeat" and KEYS[api] in offers[0]:  # that one is only listed to be refused
                 low = max(FIRST_SERVED.get(api, 0), *(offer[KEYS[api]]["min_version"] for offer in offers))
                 versions = range(low, min(offer[KEYS[api]]["max_version"] for offer in offers) + 1)

@@ -7,7 +7,7 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.state.Stores;
 
-/** Counts equal values with Kafka Streams, from an empty local state. Arguments: servers, topic, updates to print. */
+/** Counts equal values with Kafka Streams, from an empty local state. Arguments: servers, topic, updates, guarantee. */
 public class Counts {
     public static void main(String[] args) throws Exception {
         var settings = new Properties();
@@ -16,6 +16,7 @@ public class Counts {
         settings.put("state.dir", Files.createTempDirectory(java.nio.file.Path.of("."), "state").toString());
         settings.put("default.key.serde", Serdes.StringSerde.class);
         settings.put("default.value.serde", Serdes.StringSerde.class);
+        settings.put("processing.guarantee", args[3]);
         var updates = new CountDownLatch(Integer.parseInt(args[2]));
         var builder = new StreamsBuilder();
         builder.<String, String>stream(args[1])

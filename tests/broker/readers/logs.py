@@ -12,6 +12,7 @@ from ..differential.compaction import History
 from ..differential.compare import FIRST_SERVED
 from ..differential.session import CODECS, Session, _fetch, _first, build_batch, records_from, whole_batches
 from ..differential.steps import LONG, TIME, Step, generate
+from ..differential.transactions import APIS
 
 CHANGES = {"Produce", "DeleteRecords", "CreateTopics", "CreatePartitions", "AlterConfigs", "IncrementalAlterConfigs"}
 COMPACTED = {"cleanup.policy": "compact,delete", "min.cleanable.dirty.ratio": 0, "max.compaction.lag.ms": 1}
@@ -128,6 +129,7 @@ class UnobservedHistory(History):
 async def write_sequence(address, seed):
     """Take the steps of a seeded sequence that change a log."""
     versions = {api: range(max(low, FIRST_SERVED.get(api, 0)), high + 1) for api, (low, high) in VERSIONS.items()}
+    versions = {api: each for api, each in versions.items() if api not in APIS}
     del versions["ConsumerGroupHeartbeat"]  # it is only listed to be refused
     async with Writer(address, f"sequence{seed}") as writer:
         for step in generate(seed, versions):

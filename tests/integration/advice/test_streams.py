@@ -138,3 +138,22 @@ async def test_a_topic_is_served_again(op, ns):
         assert message.value() == b"value"
         await asyncio.to_thread(consumer.commit, message, asynchronous=False)
     await op.cured()
+
+
+@follows("transaction-open")
+async def test_an_old_transaction_is_aborted(op, ns, monkeypatch):
+    kafka = pytest.importorskip("confluent_kafka")
+    monkeypatch.setattr("bookkeeper.doctor.namespaces.topics.TRANSACTION_SECONDS", -1)
+    await op.run("topic create t")
+    await (await op.advice("partitions-offline")).start("broker", "--port", port := free_port())
+    await op.gone("partitions-offline")
+    producer = kafka.Producer(
+        {"bootstrap.servers": f"127.0.0.1:{port}", "transactional.id": "a b", "transaction.timeout.ms": 600_000}
+    )
+    await asyncio.to_thread(producer.init_transactions, 120)
+    producer.begin_transaction()
+    producer.produce("t", b"value")
+    assert await asyncio.to_thread(producer.flush, 120) == 0
+    await (await op.advice("transaction-open")).run("transaction abort")
+    await op.gone("transaction-open")
+    assert await ns.count("t/0") == 0

@@ -19,7 +19,7 @@ from .rig import batch_of, simulated
 
 ME = "User:ANONYMOUS"
 ON = {"authorizer_class_name": "StandardAuthorizer"}
-EVERYTHING = "all topic *", "all group *", "all cluster"
+EVERYTHING = "all topic *", "all group *", "all cluster", "all transactional_id *"
 
 NEEDS = {
     "Produce": ["write topic"],
@@ -41,6 +41,12 @@ NEEDS = {
     "OffsetCommit": ["read group", "read topic"],
     "OffsetFetch": ["describe group", "describe topic"],
     "OffsetDelete": ["delete group", "read topic"],
+    "AddPartitionsToTxn": ["write transactional_id", "write topic"],
+    "AddOffsetsToTxn": ["write transactional_id", "read group"],
+    "TxnOffsetCommit": ["write transactional_id", "read group", "read topic"],
+    "EndTxn": ["write transactional_id"],
+    **{api: ["describe transactional_id"] for api in ("ListTransactions", "DescribeTransactions")},
+    "DescribeProducers": ["read topic"],
     "DeleteGroups": ["delete group"],
 }
 PUBLIC = {"ApiVersions", "SaslHandshake", "SaslAuthenticate", "DescribeCluster", "ConsumerGroupHeartbeat"}
@@ -50,7 +56,7 @@ PUBLIC = {"ApiVersions", "SaslHandshake", "SaslAuthenticate", "DescribeCluster",
 def acl(text, **fields):
     """Parse `[-]OPERATION TYPE [NAME]`. A minus denies, and a name that ends with `+` is a prefix."""
     operation, kind, *name = text.split()
-    name = name[0] if name else {"topic": "t", "group": "g", "cluster": "kafka-cluster"}[kind]
+    name = name[0] if name else {"topic": "t", "group": "g", "cluster": "kafka-cluster", "transactional_id": "x"}[kind]
     pattern = PatternType.PREFIXED if name.endswith("+") else PatternType.LITERAL
     permission = Permission.DENY if text[0] == "-" else Permission.ALLOW
     resource = ResourceType[kind.upper()], name.rstrip("+"), pattern
@@ -82,7 +88,9 @@ def request_body(api, topic_id):
     acls = {"resource_type_filter": 1, "operation": 1, "permission_type": 1, "principal_filter": "User:other"}
     acls |= {"resource_name_filter": None, "host_filter": None}
     return produce_request("t", 0, batch_of(b"more")) | acls | {
-        "topics": [topic], "topic_names": ["t"], "transactional_id": None,
+        "topics": [topic], "topic_names": ["t"], "transactional_id": "x" if "Txn" in api else None,
+        "transactional_ids": ["x"], "v3_and_below_transactional_id": "x",
+        "v3_and_below_topics": [{"name": "t", "partitions": [0]}],
         "group_id": "g", "key": "g", "coordinator_keys": ["g"], "groups_names": ["g"],
         "groups": [{"group_id": "g", "topics": [topic]}] if api == "OffsetFetch" else ["g"],
         "resources": [{"resource_type": 2, "resource_name": "t", "configs": [{"name": "flush.ms", "value": "7"}]}],
@@ -91,10 +99,10 @@ def request_body(api, topic_id):
     }  # fmt: skip
 
 
-def is_denied(response, kinds=("topic", "group", "cluster")):
-    if response.get("groups") == [] or response.get("results") == []:  # a listing without an error code
+def is_denied(response, kinds=("topic", "group", "cluster", "transactional_id")):
+    if [] in map(response.get, ("groups", "results", "transaction_states")):  # a listing without an error code
         return True
-    return any(f"'error_code': {Code[f'{kind.upper()}_AUTHORIZATION_FAILED']}" in str(response) for kind in kinds)
+    return any(f"error_code': {Code[f'{kind.upper()}_AUTHORIZATION_FAILED']}" in str(response) for kind in kinds)
 
 
 @pytest.mark.parametrize("api", sorted(VERSIONS.keys() - PUBLIC))
@@ -107,6 +115,8 @@ async def test_every_api_needs_exactly_its_permissions_in_every_version(k, api):
         return await k.topics.list(), await k.metadata(), await k.values(), await k.committed(), await Acls(k.ns).read()
 
     await populate(k, "t")
+    if api == "ListTransactions":
+        await k.call("InitProducerId", transactional_id="x", transaction_timeout_ms=1000)
     await Acls(k.ns).add([acl("read topic", principal="User:other")])
     before, body = await state(), request_body(api, (await k.metadata())["topic_id"])
     versions = range(VERSIONS[api][0], VERSIONS[api][1] + 1)

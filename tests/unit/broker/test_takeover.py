@@ -111,6 +111,7 @@ async def test_a_segment_may_be_completed_while_a_fetch_reads_the_codec(k, monke
     await k.create()
     for _ in range(5):
         await k.send(b"a")
+    await k.brokers.running["k1"].partitions.open["t", 0].log.refresh()
     monkeypatch.setattr(Log, "_load_codec", paused)
     fetch = asyncio.create_task(k.brokers.client(CLIENT).fetch("t", 0, 4))
     await reading.wait()

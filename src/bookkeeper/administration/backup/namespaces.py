@@ -36,7 +36,7 @@ from ...streams.names.discovery import find_namespaces, is_bound, is_stream_root
 from ...streams.names.federation import PARTS
 from ...streams.names.namespaces import settings_path
 from ...streams.names.naming import is_reserved
-from ...streams.names.paths import IDENTIFIER, RENAMING, LogPaths
+from ...streams.names.paths import IDENTIFIER, RENAMING, TRANSACTIONS, LogPaths
 from ...streams.publishing.marker import State as PublishState
 from ...streams.publishing.marker import decode_marker
 from ...streams.publishing.staging import SINKS
@@ -284,6 +284,11 @@ async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str)
     """Create a namespace from its backup, bound to the cluster at `uri`. May be repeated after an interruption."""
     binding, *rest = nodes
     await tree.make(binding.path)
+    notices = (
+        f"{binding.path}/{TRANSACTIONS}"  # they are outdated, so only an empty directory asks for their rebuilding
+    )
+    rest = [node for node in rest if not node.path.startswith(f"{notices}/")]
+    rest = [node.model_copy(update={"data": b""}) if node.path == notices else node for node in rest]
     await _create_all(tree, {node.path: node.data for node in rest if not _NAMED_BY_ID.match(node.path)})
     roots = [node for node in rest if is_stream_root(node.path)]
     created = await tree.get_many([root.path for root in roots])

@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 CONCURRENT_READS = 16
 CONCURRENT_PARTITIONS = 64
 MAX_WAIT_SECONDS = 300.0
+READ_COMMITTED = 1
 MIN_SHARE = 64 << 10
 FIRST_VERSION_WITH_ZSTD = 10
 FIRST_VERSION_WITH_STORAGE_ERROR = 6
@@ -83,6 +84,7 @@ class _Fetch:
         self._pool = pool
         self._traffic = traffic
         self._version = request.version
+        self._committed = request.body["isolation_level"] == READ_COMMITTED
         self._capacity = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes), 1)
         self._min_bytes = request.body["min_bytes"]
         self._size = self._reading = 0
@@ -105,7 +107,9 @@ class _Fetch:
                 self._changed.clear()
                 await self._collect(cursors)
                 if self._failed or self._expired or self._size >= self._min_bytes or self._capacity <= 0:
-                    opening = (each.opened_at for each in watched if not (each.end_is_known or each.stopped))
+                    opening = (
+                        each.opened_at for each in watched if not (_is_open(each, self._committed) or each.stopped)
+                    )
                     left = 0 if self._size else max(opening, default=-OPEN_SECONDS) + OPEN_SECONDS - self._now()
                     if left < 0.001:
                         break
@@ -142,11 +146,14 @@ class _Fetch:
                 cursor.gap = cursor.offset
             if self._fits(cursor, size):
                 self._add(cursor, batches, end)
-            if cursor.offset < cursor.partition.log.end:
+            if cursor.offset < self._end(cursor.partition):
                 self._min_bytes = 0
             return False
         unread, self._first_is_unread = self._take_cached(cursor), False
         return unread and not cursor.batches
+
+    def _end(self, partition: Partition) -> int:
+        return partition.stable.offset if self._committed else partition.log.end
 
     def _fits(self, cursor: _Cursor, size: int) -> bool:
         return not self._size or size <= min(cursor.capacity, self._capacity)
@@ -181,9 +188,10 @@ class _Fetch:
         if cursor.offset < records.start:
             partition.report_missed(cursor.offset)
             return self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
-        while cursor.offset < records.end and (limit := self._limit(cursor)) > 0:
+        end, unfiltered = self._end(partition), partition.stable.committed_from if self._committed else 0
+        while cursor.offset < end and (limit := self._limit(cursor)) > 0:
             cached = self._cache.get(records.key, cursor.offset)
-            if cached is not None and not records.is_as_written(cursor.offset, cached[1]):
+            if cached is not None and (cursor.offset < unfiltered or not records.is_as_written(cursor.offset)):
                 cached = None
             if cached is None or (self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD):
                 self._first_is_unread = not self._size
@@ -207,7 +215,7 @@ class _Fetch:
             if cursor.offset > partition.log.end:
                 if await partition.is_out_of_range(cursor.offset):
                     self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
-            elif cursor.offset < partition.log.end and (limit := self._limit(cursor)) > 0:
+            elif cursor.offset < self._end(partition) and (limit := self._limit(cursor)) > 0:
                 await self._read_bookies(cursor, partition, min(limit, share))
         except BookKeeperError as error:
             await self._read_failed(cursor, partition, error)
@@ -240,7 +248,8 @@ class _Fetch:
 
     def _options(self, partition: Partition, limit: int) -> ReadOptions:
         append_time = partition.topic.configs.get("message.timestamp.type") == "LogAppendTime"
-        return ReadOptions(limit, append_time, self._version >= FIRST_VERSION_WITH_ZSTD)
+        stable = partition.stable.offset if self._committed else None
+        return ReadOptions(limit, append_time, self._version >= FIRST_VERSION_WITH_ZSTD, stable)
 
     async def _read_bookies(self, cursor: _Cursor, partition: Partition, limit: int) -> None:
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry
@@ -307,7 +316,8 @@ class ConsumerApis:
         partition, error, access = cursor.partition, cursor.error, request.access
         if partition is not None and (denial := access.denial(Operation.READ, TOPIC, partition.topic.name)):
             partition, error = None, denial  # revoked while the request waited
-        if error is None and partition is not None and not partition.end_is_known:
+        committed = request.body["isolation_level"] == READ_COMMITTED
+        if error is None and partition is not None and not _is_open(partition, committed):
             error = KafkaError(Code.NOT_LEADER_OR_FOLLOWER)  # still recovering; every client retries on this code
         if cursor.batches and partition is not None:
             self._traffic.bytes_out[partition.topic.name] += sum(map(len, cursor.batches))
@@ -320,7 +330,7 @@ class ConsumerApis:
         return {
             "partition_index": cursor.index,
             "high_watermark": partition.log.end,
-            "last_stable_offset": partition.log.end,
+            "last_stable_offset": partition.stable.offset,
             "log_start_offset": partition.log.start,
             "records": cursor.batches,
         }
@@ -370,6 +380,8 @@ class ConsumerApis:
             elif time_ms != LATEST_TIERED:
                 end = await partition.latest()
                 found = end if time_ms == LATEST else partition.log.start, -1
+            if found and request.body["isolation_level"] == READ_COMMITTED and partition.stable.in_use:
+                found = await _stable_part(partition, time_ms, found)
             if request.version == 0:
                 return {"old_style_offsets": [found[0] if found else partition.log.end][: wanted["max_num_offsets"]]}
             if found is None:
@@ -438,6 +450,20 @@ class ConsumerApis:
                 partitions = await gather_paced(partial(describe, topic), led, CONCURRENT_PARTITIONS)
                 topics.append({"name": topic.name, "partitions": [*filter(None, partitions)]})
         return {"results": [{"log_dir": self._shared.namespace.path, "topics": topics}]}
+
+
+def _is_open(partition: Partition, committed: bool) -> bool:
+    return partition.end_is_known and (partition.stable.is_known or not committed)
+
+
+async def _stable_part(partition: Partition, time_ms: int, found: tuple[int, int]) -> tuple[int, int] | None:
+    """Limit the offset and timestamp that ListOffsets has found to the last stable offset."""
+    await partition.stable.update()
+    if not _is_open(partition, True):
+        raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
+    if time_ms in (LATEST, EARLIEST, EARLIEST_LOCAL):
+        return min(found[0], partition.stable.offset), -1
+    return found if found[0] < partition.stable.offset else None
 
 
 async def _group_by_topic(topics: Sequence[_AnyTopic], results: list[Message]) -> list[Message]:

@@ -8,20 +8,24 @@ from functools import partial, wraps
 from typing import Any
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import Operation
+from ...streams.formats.transactions import Participant, TransactionKey
+from ...streams.topics.acls import Operation, ResourceType
 from ...streams.topics.groups import (
     CommittedOffset,
     StoredGroup,
     TopicPartition,
     commit_change,
     partition_of_group,
+    pending_change,
     removal_change,
 )
+from ...streams.topics.lists import formats_upgraded
 from ...streams.topics.offsets import resume_offset
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic, is_topic_name
+from ...streams.topics.transactions.rules import Producer, Refused, admit
 from ..access.authorizer import CLUSTER, GROUP, TOPIC, Access
 from ..encoding import wire
-from ..errors import Code, KafkaError, transactions_refused
+from ..errors import Code, KafkaError, kafka_error
 from ..groups.coordinator import Coordinator, Coordinators
 from ..groups.group import Group, GroupState
 from ..network.messages import Message, Request
@@ -33,19 +37,25 @@ MAX_SUBSCRIPTION_BYTES = 1 << 20
 MAX_PROTOCOLS = 100
 MAX_GROUP_ID = 1000
 
-_GROUP_KEY, _TRANSACTION_KEY = 0, 1
+NEEDS_UPGRADE = "transactions are off until an operator runs `bookkeeper metadata upgrade`"
+
+_KEY_TYPES = {0: GROUP, 1: ResourceType.TRANSACTIONAL_ID}
 _FIRST_VERSION_WITH_BATCHED_LEAVE = 3
 _FIRST_VERSION_WITH_BATCHED_FIND = 4
 _FIRST_VERSION_WITH_BATCHED_FETCH = 8
 _FIRST_COMMIT_VERSION_WITH_NOT_FOUND = 9
 
 _Api = Callable[["GroupApis", Request[Any]], Awaitable[Message]]
-_Commits = dict[TopicPartition, wire.OffsetCommitRequestPartition]
+_Commits = dict[TopicPartition, wire.TxnOffsetCommitRequestPartition]
 
 
 def _code(error: BookKeeperError) -> Code:
     """Return the Kafka error code for a failed group request. Storage errors become `NOT_COORDINATOR`."""
-    return error.error_code if isinstance(error, KafkaError) else Code.NOT_COORDINATOR
+    return (
+        kafka_error(error, Code.NOT_COORDINATOR).error_code
+        if isinstance(error, KafkaError | Refused)
+        else Code.NOT_COORDINATOR
+    )
 
 
 def _top_level_error(api: _Api) -> _Api:
@@ -89,17 +99,17 @@ class GroupApis:
 
     async def _find(self, request: Request[wire.FindCoordinatorRequest], key: str) -> Message:
         cluster, failed = self._cluster, {"key": key, "node_id": -1, "port": -1}
-        if request.body["key_type"] == _TRANSACTION_KEY:
+        if (kind := _KEY_TYPES.get(request.body["key_type"])) is None:
+            message = "this broker supports only transactions and classic consumer groups"
+            return failed | KafkaError(Code.INVALID_REQUEST, message).fields()
+        if denial := request.access.denial(Operation.DESCRIBE, kind, key):
+            return failed | denial.fields()
+        if kind is not GROUP and not await formats_upgraded(self._namespace):
             # Java's client shows the message only with an unexpected code. librdkafka, which sends older versions,
             # retries every code but that of a failed authorization.
             batched = request.version >= _FIRST_VERSION_WITH_BATCHED_FIND
-            return failed | (transactions_refused(Code.INVALID_REQUEST) if batched else transactions_refused()).fields()
-        if request.body["key_type"] != _GROUP_KEY:
-            return (
-                failed | KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups").fields()
-            )
-        if denial := request.access.denial(Operation.DESCRIBE, GROUP, key):
-            return failed | denial.fields()
+            code = Code.INVALID_REQUEST if batched else Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            return failed | KafkaError(code, NEEDS_UPGRADE).fields()
         reachable_brokers(cluster, request.listener)
         if (topic := cluster.topics.get(OFFSETS_TOPIC)) is None or not topic.partitions:
             if topic is None:
@@ -194,9 +204,24 @@ class GroupApis:
         return topic if topic is not None and is_topic_name(key[0]) and 0 <= key[1] < topic.partitions else None
 
     async def offset_commit(self, request: Request[wire.OffsetCommitRequest]) -> Message:
+        return await self._store_offsets(request, partial(self._commit, request))
+
+    async def txn_offset_commit(self, request: Request[wire.TxnOffsetCommitRequest]) -> Message:
+        return await self._store_offsets(request, partial(self._hold, request), request.body["transactional_id"])
+
+    async def _store_offsets(
+        self,
+        request: Request[wire.OffsetCommitRequest | wire.TxnOffsetCommitRequest],
+        store: Callable[[_Commits, dict[TopicPartition, Code]], Awaitable[None]],
+        transactional_id: str | None = None,
+    ) -> Message:
         group_id, topics, codes = request.body["group_id"], request.body["topics"], dict[TopicPartition, Code]()
-        wanted = {(topic["name"], each["partition_index"]): each for topic in topics for each in topic["partitions"]}
+        wanted: _Commits = {
+            (one["name"], each["partition_index"]): each for one in topics for each in one["partitions"]
+        }
         try:
+            if transactional_id is not None:
+                request.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, transactional_id)
             request.access.check(Operation.READ, GROUP, group_id)
             if len(group_id) > MAX_GROUP_ID:
                 raise KafkaError(Code.INVALID_GROUP_ID)
@@ -210,7 +235,7 @@ class GroupApis:
             if known := {key: each for key, each in wanted.items() if key not in codes}:
                 if await self._moves_without_epoch(group_id, known):
                     await self._cluster.leader_epoch.catch_up()
-                await self._commit(request, known, codes)
+                await store(known, codes)
         except BookKeeperError as error:
             codes = dict.fromkeys(wanted, await self._refusal(request, error)) | codes
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
@@ -235,14 +260,40 @@ class GroupApis:
         self, request: Request[wire.OffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
     ) -> None:
         """Store the valid offsets of an OffsetCommit request, and put each rejected partition's error in `codes`."""
-        body, offsets = request.body, {}
+        body = request.body
         group_id, generation = body["group_id"], body["generation_id_or_member_epoch"]
         coordinator = await self._coordinators.of(group_id)
         if generation >= 0 and not coordinator.exists(group_id):
             known = request.version >= _FIRST_COMMIT_VERSION_WITH_NOT_FOUND
             raise KafkaError(Code.GROUP_ID_NOT_FOUND if known else Code.ILLEGAL_GENERATION)
-        group, now_ms = coordinator.group(group_id, create=generation < 0), coordinator.now_ms()
+        group = coordinator.group(group_id, create=generation < 0)
         group.check_commit(body["member_id"], body["group_instance_id"], generation)
+        offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
+        if offsets:
+            await asyncio.shield(coordinator.append(commit_change(group_id, offsets, with_epoch)))
+
+    async def _hold(
+        self, request: Request[wire.TxnOffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
+    ) -> None:
+        """Like `_commit`, for offsets that count only if their transaction commits."""
+        body, group_id = request.body, request.body["group_id"]
+        producer = Producer(body["transactional_id"], body["producer_id"], body["producer_epoch"])
+        coordinator = await self._coordinators.of(group_id)
+        notices = await coordinator.apply_outcomes([group_id], producer.id)
+        key = TransactionKey(producer.id, admit(notices[producer.id], producer, Participant(group_id)))
+        if body["generation_id"] >= 0 and not coordinator.exists(group_id):
+            raise KafkaError(Code.ILLEGAL_GENERATION)
+        group = coordinator.group(group_id, create=body["generation_id"] < 0)
+        group.check_transaction(body["member_id"], body["group_instance_id"], body["generation_id"])
+        offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
+        if pending := {(key, partition): (each, partition in with_epoch) for partition, each in offsets.items()}:
+            await asyncio.shield(coordinator.append(pending_change(group_id, pending)))
+
+    def _valid_offsets(
+        self, wanted: _Commits, codes: dict[TopicPartition, Code], now_ms: int
+    ) -> tuple[dict[TopicPartition, CommittedOffset], set[TopicPartition]]:
+        """Return the offsets to store, and those of them that came with a leader epoch."""
+        offsets = {}
         for key, each in wanted.items():
             if (topic := self._topic(key)) is None:
                 codes[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -250,31 +301,33 @@ class GroupApis:
                 codes[key] = Code.OFFSET_METADATA_TOO_LARGE
             else:
                 offsets[key] = self._committed(each, topic, now_ms)
-        if offsets:
-            with_epoch = {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
-            await asyncio.shield(coordinator.append(commit_change(group_id, offsets, with_epoch)))
+        return offsets, {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
 
-    def _committed(self, wanted: wire.OffsetCommitRequestPartition, topic: Topic, now_ms: int) -> CommittedOffset:
+    def _committed(self, wanted: wire.TxnOffsetCommitRequestPartition, topic: Topic, now_ms: int) -> CommittedOffset:
         epoch = wanted["committed_leader_epoch"]
         epoch = epoch if 0 <= epoch < self._cluster.epoch else self._cluster.epoch
         return CommittedOffset(wanted["committed_offset"], topic.id, epoch, wanted["committed_metadata"] or "", now_ms)
 
     async def offset_fetch(self, request: Request[wire.OffsetFetchRequest]) -> Message:
         if request.version < _FIRST_VERSION_WITH_BATCHED_FETCH:
-            return await self._offsets(request.access, request.body)
+            return await self._offsets(request, request.body)
         groups = {each["group_id"]: each for each in request.body["groups"]}
-        return {"groups": await gather_paced(partial(self._offsets, request.access), groups.values(), 1)}
+        return {"groups": await gather_paced(partial(self._offsets, request), groups.values(), 1)}
 
-    async def _offsets(self, access: Access, body: wire.OffsetFetchRequest | wire.OffsetFetchRequestGroup) -> Message:
-        group_id, topics = body["group_id"], body["topics"]
+    async def _offsets(
+        self, request: Request[wire.OffsetFetchRequest], body: wire.OffsetFetchRequest | wire.OffsetFetchRequestGroup
+    ) -> Message:
+        access, group_id, topics = request.access, body["group_id"], body["topics"]
         wanted = [(topic["name"], index) for topic in topics or () for index in topic["partition_indexes"]]
         none: Message = {"committed_offset": -1}
         try:
             access.check(Operation.DESCRIBE, GROUP, group_id)
             denied = await _denied(access, Operation.DESCRIBE, wanted)
             coordinator = await self._coordinators.of(group_id)
+            await coordinator.apply_outcomes([group_id])
             await coordinator.confirm()
             group = coordinator.stored.get(group_id, StoredGroup())
+            unstable = {key for _, key in group.pending} if request.body["require_stable"] else set()
             offsets, with_epoch = dict(group.offsets), set(group.with_epoch)
             await coordinator.durable()
             if offsets:
@@ -283,11 +336,15 @@ class GroupApis:
                 await self._cluster.refresh()  # an offset that only looks void would reset the consumer
             results = dict.fromkeys(wanted, none) | {key: none | {"error_code": code} for key, code in denied.items()}
             if topics is None:
-                keys = [key for key in sorted(offsets) if access.allows(Operation.DESCRIBE, TOPIC, key[0])]
+                keys = [
+                    key for key in sorted(offsets.keys() | unstable) if access.allows(Operation.DESCRIBE, TOPIC, key[0])
+                ]
             else:
                 keys = [key for key in results if key not in denied]
             for key in keys:
-                if key in offsets and self._is_valid(key, offsets[key]):
+                if key in unstable:
+                    results[key] = none | {"error_code": Code.UNSTABLE_OFFSET_COMMIT}
+                elif key in offsets and self._is_valid(key, offsets[key]):
                     results[key] = await self._fetched_offset(key, offsets[key], key in with_epoch)
         except BookKeeperError as error:
             failed = {"group_id": group_id, "error_code": _code(error)}

@@ -1,4 +1,4 @@
-"""Kafka's Produce and InitProducerId APIs."""
+"""Kafka's Produce API."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
-from ...errors import BookKeeperError
 from ...streams.topics.acls import Operation, ResourceType
 from ..access.authorizer import TOPIC
 from ..encoding import wire
 from ..encoding.batches import Decompressor, ProducedBatch, parse_batch, producer_of
-from ..errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
+from ..errors import CloseConnection, Code, KafkaError
 from ..memory import Pool
 from ..network.connection import Reply
 from ..network.messages import Message, Request
@@ -58,7 +57,7 @@ class _Produce:
 
 
 class ProducerApis:
-    """Handlers for Produce and InitProducerId. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
+    """The handler for Produce. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
 
     def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
         self._shared = shared
@@ -107,6 +106,8 @@ class ProducerApis:
             self._check(produce)
             largest = self._shared.cluster.largest_record
             batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
+            if batch.transactional_id is not None:
+                batch = batch._replace(transactional_id=_transactional_id(produce))
         except KafkaError as error:
             self._fail(produce, result, attempt, error)
             return result
@@ -130,8 +131,6 @@ class ProducerApis:
     def _check(self, produce: _Produce) -> None:
         if produce.request.outdated:
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "a broker has failed: refresh the metadata")
-        if produce.body["transactional_id"] is not None:
-            raise transactions_refused()
         if produce.body["acks"] not in (-1, 0, 1):
             raise KafkaError(Code.INVALID_REQUIRED_ACKS)
         if produce.size > (limit := self._shared.config.socket_request_max_bytes):
@@ -159,12 +158,9 @@ class ProducerApis:
             self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
         produce.finish_one()
 
-    async def init_producer_id(self, request: Request[wire.InitProducerIdRequest]) -> Message:
-        try:
-            if (name := request.body["transactional_id"]) is not None:
-                request.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
-                raise transactions_refused() if name else KafkaError(Code.INVALID_REQUEST)
-            request.access.check_producer()
-            return {"producer_id": await self._shared.producer_ids.next(), "producer_epoch": 0}
-        except BookKeeperError as error:
-            return kafka_error(error, Code.COORDINATOR_LOAD_IN_PROGRESS).fields() | {"producer_epoch": -1}
+
+def _transactional_id(produce: _Produce) -> str:
+    if (name := produce.body["transactional_id"]) is None:
+        raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "a transactional batch needs a transactional id")
+    produce.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
+    return name

@@ -13,7 +13,7 @@ from isal import igzip
 
 from ...streams.topics.configs import LARGEST_RECORD, number
 from ...streams.topics.topic import Configs
-from ..errors import Code, KafkaError, transactions_refused
+from ..errors import Code, KafkaError
 from . import transcode
 
 PREFIX = Struct(">qii")
@@ -57,6 +57,8 @@ class ProducedBatch(NamedTuple):
     """Negative unless the producer is idempotent."""
     producer_epoch: int
     sequence: int
+    transactional_id: str | None = None
+    """Set for a batch in a transaction. It is empty until the request's id is filled in."""
     is_oldest: bool = False
     """Whether its producer is known to have no earlier batch outstanding."""
 
@@ -139,8 +141,7 @@ def parse_batch(
     if _CHECKSUM.unpack_from(data, PREFIX.size) != (MAGIC, google_crc32c.value(data[_FIELDS_AT:])):
         raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
     attributes, last_delta, base_time, _, producer_id, epoch, sequence, count = _FIELDS.unpack_from(data, _FIELDS_AT)
-    if attributes & _TRANSACTIONAL:
-        raise transactions_refused()
+    name = "" if attributes & _TRANSACTIONAL else None
     if attributes & _CONTROL or count < 1 or last_delta != count - 1 or (producer_id >= 0 and min(epoch, sequence) < 0):
         raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
     records, start = data, HEADER_SIZE
@@ -162,7 +163,9 @@ def parse_batch(
         flags = codec | _LOG_APPEND_TIME * (append_time >= 0)
         fields = _FIELDS.pack(flags, last_delta, base_time, summary.max_time, producer_id, epoch, sequence, count)
         data = _assemble(0, 0, fields, data[HEADER_SIZE:])
-    return ProducedBatch(data, records, start, count, base_time, append_time, summary, producer_id, epoch, sequence)
+    return ProducedBatch(
+        data, records, start, count, base_time, append_time, summary, producer_id, epoch, sequence, name
+    )
 
 
 def _check_times(summary: transcode.Summary, configs: Configs, now_ms: int) -> None:
@@ -210,6 +213,12 @@ def extend_batch(batch: bytes, end: int) -> bytes:
 def empty_batch(offset: int, end: int, epoch: int) -> bytes:
     """Return a batch without records that covers the offsets from `offset` up to `end`, or as many as it can."""
     return _assemble(offset, epoch, _FIELDS.pack(0, min(end - offset, 1 << 31) - 1, -1, -1, -1, -1, -1, 0), b"")
+
+
+def control_batch(offset: int, epoch: int) -> bytes:
+    """Return a commit marker of no transaction. Consumers continue after it, and so pass the aborted records before."""
+    fields = _FIELDS.pack(_TRANSACTIONAL | _CONTROL, 0, 0, 0, 0, 0, -1, 1)
+    return _assemble(offset, epoch, fields, bytes.fromhex("20 00 00 00 08 00000001 0c 000000000000 00"))
 
 
 def compress(codec: int, records: bytes) -> bytes:

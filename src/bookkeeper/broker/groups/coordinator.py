@@ -17,11 +17,13 @@ from ...errors import BookKeeperError, NotEnoughBookiesError
 from ...runtime import TaskScope
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
+from ...streams.formats.transactions import GROUP, Transaction, TransactionKey
 from ...streams.topics.groups import (
     Change,
     StoredGroup,
     apply_change,
     encode_change,
+    end_change,
     generation_change,
     partition_of_group,
     removal_change,
@@ -30,6 +32,7 @@ from ...streams.topics.groups import (
 )
 from ...streams.topics.partition_writer import GroupLogWriter
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
+from ...streams.topics.transactions.coordinator import TransactionCoordinator
 from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
@@ -43,8 +46,9 @@ SNAPSHOT_SEGMENTS = 16
 """The log is replaced by a snapshot when it has grown by either, and to at least twice the previous snapshot."""
 
 LOAD_WAIT_SECONDS = 2.0
-UNBOUNDED = 1 << 60
-"""The writer's queue limit. The real bound is that each connection has at most one change in flight."""
+
+TRANSACTION_CHECK_SECONDS = 1.0
+EXPIRY_CHECK_SECONDS = 60.0
 
 
 class Coordinator:
@@ -56,6 +60,9 @@ class Coordinator:
         self.stored: dict[str, StoredGroup] = {}
         self.groups: dict[str, Group] = {}
         """The groups that have members, or had requests lately."""
+        self.transactions: TransactionCoordinator | None = None
+        """Set while the state is loaded."""
+        self._has_transactions = asyncio.Event()
         self._shared = shared
         self._runtime = shared.runtime
         self._name = topic.stream(index)
@@ -140,6 +147,31 @@ class Coordinator:
             group.close(Code.UNKNOWN_MEMBER_ID)
         return self.append(removal_change(group_id))
 
+    # --- offsets in transactions ---
+
+    async def apply_outcomes(self, group_ids: list[str], *producer_ids: int) -> dict[int, Transaction | None]:
+        """Commit the groups' pending offsets whose transaction is decided, since an abort would have dropped them.
+
+        Return the notices that were read, including those of `producer_ids`. Raises `BookKeeperError`.
+        """
+        writer, pending = self._writer, self._pending(group_ids)
+        if not (wanted := [*producer_ids, *(key.producer_id for _, key in pending)]):
+            return {}
+        notices = await self._shared.notices.read(wanted)
+        if writer is None or writer is not self._writer:
+            raise KafkaError(Code.NOT_COORDINATOR)
+        for name, key in filter(pending.__contains__, self._pending(group_ids)):
+            if (notice := notices[key.producer_id]) is None or key.serial <= notice.decided_through(name, GROUP):
+                self.append(end_change(name, key, committed=True))
+        return notices
+
+    def _pending(self, group_ids: list[str]) -> dict[tuple[str, TransactionKey], None]:
+        return {(name, key): None for name in group_ids if name in self.stored for key, _ in self.stored[name].pending}
+
+    async def drop_pending(self, group_id: str, key: TransactionKey) -> None:
+        """Discard a revoked transaction's offsets. It writes even without any, which fences former coordinators."""
+        await asyncio.shield(self.append(end_change(group_id, key, committed=False)))
+
     # --- the log ---
 
     def _store(self, group_id: str, generation: StoredGroup) -> asyncio.Future[Any]:
@@ -149,6 +181,8 @@ class Coordinator:
     def append(self, change: Change) -> asyncio.Future[DLSN]:
         """Apply a group change in memory, append it to the offsets topic, and return the future of that append."""
         apply_change(self.stored, change)
+        if "transactions" in change or "pending" in change:
+            self._has_transactions.set()
         self._latest = self._queue(encode_change(change))[-1]
         self._writes.started()
         self._latest.add_done_callback(self._written)
@@ -185,22 +219,49 @@ class Coordinator:
         writer = None
         try:
             with self._loads.request():
-                writer = await GroupLogWriter.open(namespace, self._name, UNBOUNDED)
-                self.stored, size, self._first_segment = await replay(namespace, self._name)
+                writer = await GroupLogWriter.open(namespace, self._name)
+                self.stored, size, self._first_segment, ids = await replay(namespace, self._name)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._clock.read()
             self._writer, self._latest = writer, None
             for group_id in self.stored:
                 self.group(group_id)
+            self.transactions = TransactionCoordinator(namespace, ids, writer, self.append)
+            if ids or any(group.pending for group in self.stored.values()):
+                self._has_transactions.set()
             self._loaded.set()
-            await first_completed([*writer.reasons_to_close(), self._maintain(writer)])
+            work = self._maintain(writer), self._maintain_transactions(self.transactions)
+            await first_completed([*writer.reasons_to_close(), *work])
         finally:
             self._writer, groups, self.groups, self.stored = None, self.groups, {}, {}
             self._loaded.clear()
             for group in groups.values():
                 group.close(Code.NOT_COORDINATOR)
-            if writer is not None:
-                await writer.close()
+            transactions, self.transactions = self.transactions, None
+            try:
+                if transactions is not None:
+                    await transactions.close()
+            finally:
+                if writer is not None:
+                    await writer.close()
+
+    async def _maintain_transactions(self, transactions: TransactionCoordinator) -> None:
+        async def check() -> None:
+            await self._has_transactions.wait()
+            await transactions.abort_overdue()
+            if waiting := [name for name, group in self.stored.items() if group.pending]:
+                await self.apply_outcomes(waiting)
+            elif not transactions.unfinished:
+                self._has_transactions.clear()
+
+        await self._has_transactions.wait()
+        expire = partial(transactions.expire, self._shared.config.transactional_id_expiration_ms)
+        await first_completed(
+            [
+                repeat(f"checking the transactions in {self._name}", check, TRANSACTION_CHECK_SECONDS),
+                repeat(f"expiring the transactional ids in {self._name}", expire, EXPIRY_CHECK_SECONDS),
+            ]
+        )
 
     async def _maintain(self, writer: GroupLogWriter) -> None:
         config = self._shared.config
@@ -219,11 +280,14 @@ class Coordinator:
 
     async def _snapshot(self, writer: GroupLogWriter) -> None:
         """Compact the offsets partition: write all groups to a new segment, then truncate the earlier segments."""
+        assert self.transactions is not None
+        if self.transactions.stored:
+            await self.transactions.start()  # after a restore, the earlier segments are needed until then
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
             return  # the writer has logged it
-        records = encode_change(snapshot_change(self.stored))
+        records = encode_change(snapshot_change(self.stored, self.transactions.stored.values()))
         writes = self._queue(records)
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
@@ -246,18 +310,20 @@ class Coordinator:
         self.groups = {name: group for name, group in self.groups.items() if not group.is_unused}
         for name, group in list(self.stored.items()):
             _limit_times(group, now.latest)
-            if void := [key for key, committed in group.offsets.items() if (key[0], committed.topic_id) in deleted]:
+            void = [key for key, committed in group.offsets.items() if (key[0], committed.topic_id) in deleted]
+            if void and not group.pending:
                 self.append(removal_change(name, void))
             if name in self.groups and (left := self.groups[name].topics_left({each for each, _ in group.offsets})):
                 self._expire_offsets(name, left, oldest)
             latest = max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
-            if name not in self.groups and (latest < oldest or not group.offsets):
+            if name not in self.groups and not group.pending and (latest < oldest or not group.offsets):
                 if group.offsets:
                     self._log_expiry(name, [*group.offsets])
                 self.delete(name)
 
     def _expire_offsets(self, name: str, topics: set[str], oldest: float) -> None:
         offsets = self.stored[name].offsets
+        topics = topics - {topic for _, (topic, _) in self.stored[name].pending}
         if old := [key for key, committed in offsets.items() if key[0] in topics and committed.time_ms < oldest]:
             self._log_expiry(name, old)
             self.append(removal_change(name, old))

@@ -189,6 +189,13 @@ class Group:
         if self.state is GroupState.COMPLETING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
+    def check_transaction(self, member_id: str, instance_id: str | None, generation: int) -> None:
+        """Like `check_commit`, for a producer. Older ones name no member, and a rebalance does not delay any."""
+        if generation >= 0 or (self.members and (member_id or instance_id is not None)):
+            self.member(member_id, instance_id)
+            if generation != self.generation:
+                raise KafkaError(Code.ILLEGAL_GENERATION)
+
     # --- members ---
 
     @property

@@ -29,6 +29,13 @@ VERSIONS = {
     "ListOffsets": (0, 9),
     "OffsetForLeaderEpoch": (0, 4),
     "InitProducerId": (0, 5),
+    "AddPartitionsToTxn": (0, 3),  # later versions are for calls between brokers
+    "AddOffsetsToTxn": (0, 4),
+    "TxnOffsetCommit": (0, 4),
+    "EndTxn": (0, 4),
+    "ListTransactions": (0, 1),
+    "DescribeTransactions": (0, 0),
+    "DescribeProducers": (0, 0),
     "ApiVersions": (0, 4),
     "SaslHandshake": (0, 1),
     "SaslAuthenticate": (0, 2),

@@ -7,6 +7,7 @@ taken from it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +16,9 @@ from ... import EndOfStreamError
 from ...runtime import Runtime
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
+from ...streams.formats.transactions import TransactionKey
 from ...streams.topics.partition_writer import Acknowledgement, Entry, PartitionWriter
+from ...streams.topics.transactions.stable import StableOffset
 from ..cluster.epochs import LeaderEpoch
 from ..encoding.batches import ProducedBatch, codec_of, with_offset
 from ..encoding.transcode import EntryBuilder, value_prefixes
@@ -71,6 +74,7 @@ class Appender:
         cache: TailCache,
         epoch: LeaderEpoch,
         expiration_ms: int,
+        stable: StableOffset,
     ) -> None:
         self.writer = writer
         self._runtime = runtime
@@ -78,6 +82,7 @@ class Appender:
         self._log = partition_log
         self._accepted, self._logged = table, table.copy()
         self._cache = cache
+        self._stable = stable
         self._epoch = epoch
         self._expiration_ms = expiration_ms
         self._next_offset = partition_log.end
@@ -90,9 +95,20 @@ class Appender:
     def producers(self) -> int:
         return len(self._accepted)
 
-    def append(self, batch: ProducedBatch, done: Outcome) -> None:
+    @property
+    def table(self) -> ProducerTable:
+        return self._accepted
+
+    async def durable(self) -> None:
+        """Wait until the batches so far are acknowledged, and this writer is known to be the only one."""
+        if self._latest is not None:
+            await asyncio.shield(self._latest)
+        await self.writer.confirm_ownership()
+
+    def append(self, batch: ProducedBatch, done: Outcome, serial: int = 0) -> None:
         """Deduplicate a producer's batch and queue it in the stream writer, which must be open. Batches complete in
-        order. The caller must first call `refusal` to check the batch against the stream's codec and schema."""
+        order. The caller must first call `refusal` to check the batch against the stream's codec and schema.
+        `serial` names the transaction to which it was just admitted."""
         try:
             if self.writer.last_txid == END_TXID:
                 raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)
@@ -109,13 +125,18 @@ class Appender:
         if stored == batch.record_count:
             self._when_durable(done, offset)
             return
-        marker = BatchMarker(batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count, stored)
+        marker = BatchMarker(
+            batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count, stored, serial
+        )
         floor = max(self.writer.last_txid, 0)
         txids = max(floor, batch.summary.first_time), max(floor, batch.summary.max_time)
         append = _Append(batch, marker, self._next_offset, batch.record_count - stored, batch.size, *txids, self)
         self._latest = self.writer.append(append)
         self._next_offset += append.count
         offset = append.offset
+        if serial:
+            assert self.writer.transactional
+            self._stable.appended(TransactionKey(batch.producer_id, serial), offset, self._next_offset)
         if batch.producer_id >= 0:
             offset = self._accepted.add(marker, append.count, append.offset, self._clock.cached().latest)
         self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
@@ -149,6 +170,7 @@ class Appender:
         if not append.marker.skipped and self.writer.keyed:  # otherwise the stored records differ from the batch
             self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, append.epoch))
         self.written = positions.first.segment, append.segment_bytes
+        self._stable.acknowledged(append.offset, end)
         self._log.advance(end, positions.runs[-1].first)
         done(offset)
 

@@ -30,6 +30,8 @@ class ReadOptions(NamedTuple):
     """Whether the topic has `message.timestamp.type=LogAppendTime`."""
     zstd: bool
     """Whether the version of the request allows that codec."""
+    stable: int | None = None
+    """The last stable offset, if only committed records are wanted."""
 
 
 class BatchCollector:
@@ -42,6 +44,7 @@ class BatchCollector:
         """Whether records of the last entry were left out."""
         self._segment = read.segment
         self._keyed = read.keyed
+        self._stop = read.stop
         self.visibility = read.visibility
         self._bounds = tuple(bound - read.segment.sequence_id + 1 for bound in read.visibility.bounds)
         self._codec = 0
@@ -111,7 +114,7 @@ class BatchCollector:
         """Add an entry's records, `body[start:end]`, if they fit. Only the first entry may be added in part."""
         records, options = self._records, self.options
         room = options.max_bytes - self._done_bytes - HEADER_SIZE
-        if records.size + end - start > room and self.size:
+        if (records.size + end - start > room and self.size) or self.offset >= self._stop:
             self.full = True
             return
         self.full = not records.add(body, start, end, room)

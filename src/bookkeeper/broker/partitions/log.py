@@ -15,7 +15,7 @@ from ...streams.topics.partition_reader import ArchiveCursors as ArchiveCursors
 from ...streams.topics.partition_reader import PartitionReader, StoredEntries
 from ..cluster.epochs import LeaderEpoch
 from ..cluster.membership import repeat
-from ..encoding.batches import empty_batch, extend_batch
+from ..encoding.batches import control_batch, empty_batch, extend_batch
 from ..memory import Pool
 from .backlog import BatchCollector, ReadOptions
 from .read_ahead import ReadAhead
@@ -51,7 +51,8 @@ class Log(PartitionReader):
 
         The result is filled from several completed segments, and exceeds the size limit only if it is a single record.
         Its last batch covers the removed offsets that follow it, because some clients cannot pass a batch without
-        records. It is empty if no record follows `offset`; see `cover_gap`. Raises the errors of a stream reader.
+        records. It is empty if no record follows `offset`; see `cover_gap`. With transactions, it then has a control
+        batch instead, as in Kafka. Raises the errors of a stream reader.
         """
         found: list[bytes] = []
         size, deadline = 0, self._now() + FILL_SECONDS
@@ -68,11 +69,15 @@ class Log(PartitionReader):
             found += more
             offset, size = batches.offset, size + batches.size
             has_room = size <= options.max_bytes // 2 and self._now() < deadline
-            if offset >= self.end or (found and not await self.continues_at(offset, has_room)):
+            if offset >= (self.end if options.stable is None else options.stable) or (
+                found and not await self.continues_at(offset, has_room)
+            ):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
         if found:
             found[-1] = extend_batch(found[-1], offset)
+        elif self.transactional:
+            found.append(control_batch(offset - 1, await self.epoch_at(offset - 1)))
         return found, offset
 
     async def cover_gap(self, offset: int, end: int, options: ReadOptions) -> list[bytes]:
@@ -89,7 +94,7 @@ class Log(PartitionReader):
         return [extend_batch(batch, end) for batch in batches.finish()[-1:]]
 
     async def _read_next(self, offset: int, options: ReadOptions) -> BatchCollector:
-        return await self.convert(offset, partial(BatchCollector, options=options), self._add_entries)
+        return await self.convert(offset, partial(BatchCollector, options=options), self._add_entries, options.stable)
 
     async def _add_entries(self, batches: BatchCollector, stored: StoredEntries) -> bool:
         ahead, ledger_id, max_bytes = self._ahead, stored.ledger_id, batches.options.max_bytes

@@ -12,22 +12,27 @@ import asyncio
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 from ... import Namespace
-from ...errors import StreamNotFoundError
+from ...errors import BookKeeperError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
 from ...runtime import Runtime, TaskScope
 from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
+from ...streams.formats.transactions import Participant, Transaction, TransactionKey
 from ...streams.topics.partition_writer import PartitionWriter
 from ...streams.topics.rolling import with_rolling
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ...streams.topics.topic import State as TopicState
+from ...streams.topics.transactions.aborts import Span, hide_unattended
+from ...streams.topics.transactions.following import NoticeFollower
+from ...streams.topics.transactions.rules import Producer, Refused, admit
+from ...streams.topics.transactions.stable import StableOffset
 from ..cluster.membership import Cluster, ProducerIds, repeat
 from ..config import BrokerConfiguration
 from ..encoding.batches import ProducedBatch
@@ -74,6 +79,7 @@ class Shared:
     cache: TailCache
     archives: ArchiveCursors
     responses: Pool
+    notices: NoticeFollower
 
 
 class Partition:
@@ -85,6 +91,8 @@ class Partition:
         self.index = index
         context, epoch = shared.namespace.context, shared.cluster.leader_epoch
         self.log = Log(context, topic.stream(index), epoch, shared.archives, shared.responses, self._changed)
+        self.stable = StableOffset(self.log, shared.notices, shared.runtime.now, self._changed)
+        self._needs_transactions = False
         self.stopped: KafkaError | None = None
         self.appender: Appender | None = None
         self.waiters: dict[asyncio.Event, None] = {}
@@ -105,7 +113,7 @@ class Partition:
         self._waiting_bytes = 0
         self._writer_wanted = asyncio.Event()
         self._reconfigured = asyncio.Event()
-        self._settings_wanted = asyncio.Event()
+        self._batches_waiting = asyncio.Event()
         self._settings_expiry = 0.0
         self._failed_at = -math.inf
         self._tasks = TaskScope(shared.runtime, f"partition {self.log.name}")
@@ -122,6 +130,7 @@ class Partition:
     async def close(self) -> None:
         assert self.stopped is not None
         await self._tasks.close()
+        self.stable.close()
         await self.log.close()
 
     def update(self, topic: Topic) -> None:
@@ -143,11 +152,21 @@ class Partition:
             self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
         if self.appender is None and self.log.has_open_broker_segment:
             self._writer_wanted.set()
+        if self.stable.in_use:
+            self.stable.log_changed()
+        elif self.log.transactional:
+            self._track_transactions()
         if self._recovering == self.end_is_known:
             self._recovering = not self._recovering
             (self._recovery.started if self._recovering else self._recovery.ended)()
         for waiter in self.waiters:
             waiter.set()
+
+    def _track_transactions(self) -> None:
+        self.stable.enable(had_transactions=self.log.transactional)
+        if not self._tasks.closed:
+            step = repeat(f"following the transactions of {self.log.name}", self.stable.maintain)
+            self._tasks.spawn(step, name="transactions")
 
     async def _follow(self) -> None:
         try:
@@ -199,13 +218,14 @@ class Partition:
         elif not batch.summary.all_keyed and self.topic.compacts:
             done(KafkaError(Code.INVALID_RECORD, f"topic {self.topic.name} is compacted: give every record a key"))
         elif self.appender is not None and not self._waiting and self.appender.writer.is_owner:
-            if (refusal := self.appender.refusal(batch)) is None:
+            if batch.transactional_id is not None:
+                self._wait(batch, done)
+            elif (refusal := self.appender.refusal(batch)) is None:
                 self.appender.append(batch, done)
             elif self._shared.runtime.now() < self._settings_expiry:
                 done(refusal)
             else:
                 self._wait(batch, done)
-                self._settings_wanted.set()
         elif self._waiting and self._waiting_bytes + batch.size > MAX_WAITING_BYTES:
             done(KafkaError(Code.NOT_ENOUGH_REPLICAS, f"too many batches are waiting for the lock of {self.log.name}"))
         else:
@@ -215,6 +235,7 @@ class Partition:
         self._waiting.append((batch, done))
         self._waiting_bytes += batch.size
         self._writer_wanted.set()
+        self._batches_waiting.set()
 
     async def prefetch_writer(self) -> None:
         """Open the stream's writer before a producer needs it, unless a non-Kafka client wrote the last segment."""
@@ -231,12 +252,27 @@ class Partition:
             self._waiting_bytes -= self._waiting[0][0].size
             yield self._waiting.popleft()
 
-    def _append_waiting(self, appender: Appender) -> None:
-        for batch, done in self._take_waiting():
-            if (refusal := appender.refusal(batch)) is None:
-                appender.append(batch, done)
+    def _append_waiting(self, appender: Appender, count: int, notices: Mapping[int, Transaction | None]) -> bool:
+        """Append or refuse the oldest waiting batches. Return False if one needs a writer for transactions."""
+        for _ in range(min(count, len(self._waiting))):
+            (batch, done), serial = self._waiting[0], 0
+            if (refusal := appender.refusal(batch)) is None and batch.transactional_id is not None:
+                producer = Producer(batch.transactional_id, batch.producer_id, batch.producer_epoch)
+                try:
+                    serial = admit(
+                        notices[producer.id], producer, Participant(self.topic.name, self.topic.id, self.index)
+                    )
+                except Refused as error:
+                    refusal = kafka_error(error, Code.INVALID_TXN_STATE)
+            if serial and not appender.writer.transactional:
+                self._needs_transactions = True
+                return False
+            next(self._take_waiting())
+            if refusal is None:
+                appender.append(batch, done, serial)
             else:
                 done(refusal)
+        return True
 
     def _refuse_waiting(self, error: KafkaError) -> None:
         for _, done in self._take_waiting():
@@ -253,7 +289,6 @@ class Partition:
             return
         writer, self._tried_writer = None, True
         try:
-            self._settings_wanted.clear()
             writer = await self._open_writer()
             await self._serve(writer)
         except Exception as error:
@@ -263,8 +298,12 @@ class Partition:
                 raise
         finally:
             self.appender, self._writer_expected = None, False
+            self.stable.set_writing(False)
             if writer is not None:
                 await writer.close()
+            if self._waiting:
+                self._writer_wanted.set()
+                self._batches_waiting.set()
             self._changed()
 
     async def _open_writer(self) -> PartitionWriter:
@@ -272,7 +311,9 @@ class Partition:
         await cluster.confirm(self.topic, self.index)  # a deposed broker must not make the leader give up the lock
         stream = await self.log.load_stream()
         # Confirmed again under the lock, because the topic may have been deleted and created again.
-        return await PartitionWriter.open(stream, partial(cluster.confirm, self.topic, self.index))
+        return await PartitionWriter.open(
+            stream, partial(cluster.confirm, self.topic, self.index), self._needs_transactions
+        )
 
     async def _serve(self, writer: PartitionWriter) -> None:
         shared, runtime = self._shared, self._shared.runtime
@@ -284,12 +325,16 @@ class Partition:
             await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
         expiration_ms = shared.config.producer_id_expiration_ms
         self.appender = Appender(
-            runtime, writer, self.log, table, shared.cache, shared.cluster.leader_epoch, expiration_ms
+            runtime, writer, self.log, table, shared.cache, shared.cluster.leader_epoch, expiration_ms, self.stable
         )
+        if writer.transactional and not self.stable.in_use:
+            self._track_transactions()
+        self.stable.set_writing(True)
         self._writer_expected = False
-        self._append_waiting(self.appender)
+        if all(batch.transactional_id is None for batch, _ in self._waiting):
+            self._append_waiting(self.appender, len(self._waiting), {})
         self._changed()
-        outdated = self._follow_policy(writer), self._until_settings_differ(self.appender)
+        outdated = self._follow_policy(writer), self._admit_waiting(self.appender)
         await first_completed([*writer.reasons_to_close(), *outdated])
         if not writer.is_owner:
             self._failed_at = runtime.now()
@@ -312,23 +357,55 @@ class Partition:
             async with asyncio.timeout(POLICY_SECONDS):
                 await self._reconfigured.wait()
 
-    async def _until_settings_differ(self, appender: Appender) -> None:
-        """Wait until the writer must be reopened because the stream's record format or row schema has changed. The
-        settings are reloaded on demand, so that outdated settings do not cause a batch to be rejected."""
-        writer = appender.writer
+    async def _admit_waiting(self, appender: Appender) -> None:
+        """Append the batches that wait for a read of the store, until the writer must be reopened for one of them.
+
+        A batch in a transaction needs its producer's current notice. One that does not fit the stream's record format
+        or row schema needs the current settings.
+        """
+        writer, now = appender.writer, self._shared.runtime.now
         while True:
-            await self._settings_wanted.wait()
-            if await writer.is_outdated() or not writer.is_owner:
-                return
-            self._settings_wanted.clear()
-            self._settings_expiry = self._shared.runtime.now() + SETTINGS_SECONDS
-            self._append_waiting(appender)
+            await self._batches_waiting.wait()
+            self._batches_waiting.clear()
+            batches = [batch for batch, _ in self._waiting]
+            if now() >= self._settings_expiry and any(map(appender.refusal, batches)):
+                if await writer.is_outdated():
+                    break
+                self._settings_expiry = now() + SETTINGS_SECONDS
+            try:
+                producers = [each.producer_id for each in batches if each.transactional_id is not None]
+                notices = await self._shared.notices.read(producers) if producers else {}
+            except BookKeeperError as error:
+                self._refuse_waiting(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
+                continue
+            if not (writer.is_owner and self._append_waiting(appender, len(batches), notices)):
+                break
 
     async def _highest_forgotten_id(self, lost: bool) -> int:
         """Return the highest producer id whose sequence numbers this partition may have lost, or -1 if it lost none."""
         if lost or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()
         return -1
+
+    # --- transactions ---
+
+    async def hide(self, key: TransactionKey) -> Span:
+        """Add a revoked transaction's records to the index of aborted ones. Raises `BookKeeperError`."""
+        await self.ready()
+        if (appender := self.appender) is None:
+            await self._shared.cluster.confirm(self.topic, self.index)
+            return await hide_unattended(self.log.stream, key, 1.0)
+        await appender.durable()
+        if appender is not self.appender:
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "the partition's writer has changed")
+        return await self.stable.hide(key)
+
+    async def producers(self) -> list[tuple[int, int, int, int]]:
+        """Return each known producer's id, epoch, last sequence number and time of last use."""
+        await self.ready()
+        if self.appender is not None:
+            return self.appender.table.latest()
+        return (await load_producers(self.log, self._shared.runtime.wall_ms(), self._highest_forgotten_id)).latest()
 
     # --- offsets ---
 
@@ -377,13 +454,14 @@ class Partition:
         return completed + size * (newest < number)
 
     async def delete_records(self, offset: int) -> int:
-        """Delete the records before an offset, or all with -1. Return the new start of the log."""
+        """Delete the records before an offset, or all with -1, up to the last stable one. Return the new start."""
         if self.topic.compacted:
             raise KafkaError(Code.POLICY_VIOLATION, "records cannot be deleted from a compacted topic")
         end = await self.latest()
-        offset = end if offset == -1 else offset
-        if not 0 <= offset <= end:
+        if not -1 <= offset <= end:
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
+        await self.stable.update()
+        offset = min(end if offset == -1 else offset, self.stable.offset)
         stream, truncation = self.log.stream, self.log.stream.truncation()
         await self.log.refresh()
         if offset > self.log.start:

@@ -24,6 +24,9 @@ from .serving import serving_findings
 
 LAG_TIMEOUT_SECONDS = 20.0
 
+TRANSACTION_SECONDS = 60.0
+"""An older transaction is reported. It is a warning if it should have ended that long ago."""
+
 ASSIGNMENT_SECONDS = 2.0
 """Partitions are reported as offline only if the controller has not assigned them within this time."""
 
@@ -42,6 +45,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
         topics, brokers = await catalog.stored(), await read_brokers(namespace)
     found = [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
     found += await serving_findings(namespace, topics, brokers)
+    found += await _oldest_transaction(namespace)
     found += await _missing(namespace, catalog, topics.values())
     found += await _unenforced_acls(namespace)
     found += await _unconfirmed_ranges(namespace)
@@ -74,6 +78,27 @@ async def whole_lists(namespace: Namespace) -> list[Finding]:
             "`bookkeeper metadata upgrade`",
         )
     ]
+
+
+async def _oldest_transaction(namespace: Namespace) -> list[Finding]:
+    old = [each for each in await namespace.transactions.list() if each.age > TRANSACTION_SECONDS]
+    if not old:
+        return []
+    overdue = [each for each in old if each.state != "open" or each.age > each.timeout + TRANSACTION_SECONDS]
+    first = (overdue or old)[0]
+    what = (
+        f"the transaction of {first.transactional_id!r} in {namespace.path} has been {first.state} for "
+        f"{first.age:.0f} s, and readers of {examples([*first.partitions, *first.groups])} wait for it"
+    )
+    if first.state == "open":
+        abort = _command(f"transaction abort {shlex.quote(first.transactional_id)}", namespace.path)
+        advice = f"its timeout is {first.timeout:.0f} s; if its producer will not commit it, run {abort}"
+    else:
+        maintain = _command("stream maintain", namespace.path)
+        advice = (
+            f"close any other writer of those partitions, and see the brokers' logs; without a broker, run {maintain}"
+        )
+    return [Finding("transaction-open", Severity.WARNING if overdue else Severity.NOTE, what, advice)]
 
 
 def _command(words: str, path: str) -> str:

@@ -53,6 +53,7 @@ class Options:
     """Whether to fail ledger and journal disks, on one bookie at a time, while autorecovery and rebalancing run."""
     compacting: bool = False
     """Whether every run of the combined workload has compacted streams or a compacted topic."""
+    transacting: bool = False
     restoring: bool = False
     """Whether every run of the combined workload has streams, and loses its metadata store."""
     production: bool | None = False

@@ -21,7 +21,6 @@ import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from ...streams.rows.types import leaves
-from ...streams.stream import Stream
 from ...streams.topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import join, location_of, make_directory, open_files, publish, sync_file
@@ -105,8 +104,7 @@ class StreamExport:
         reads = self._reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             segments = here.run(here.client.info(self.stream)).segments
-            visibility = here.run(here.run(Stream.load(here.client.context, self.stream)).history.visibility())
-            if not visibility.bounds and all(each.stored_records == each.records for each in segments):
+            if all(each.stored_records == each.records and not each.transactional for each in segments):
                 return missing
             return max(min(here.run(stream_offsets(here.client, self.stream)).start, first) - expected, 0)
 

@@ -243,7 +243,8 @@ async def _is_compacted(namespace: Namespace, name: str) -> bool:
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
     index = namespace.context.offloads(name)
     life = await index.life()
-    segments = (await (await Stream.load(namespace.context, name)).segments.load()).segments
+    stream = await Stream.load(namespace.context, name)
+    segments = await stream.history.decided((await stream.segments.load()).segments)
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows

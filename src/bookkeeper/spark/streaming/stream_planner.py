@@ -298,7 +298,7 @@ class StreamPlanner(Planner):
         archived, slices, entry_records = [], {}, {}
         for name, of_stream in ranges.items():
             history = self._streams[name].history
-            keyed, visibility = await history.keyed(), await history.visibility()
+            keyed = await history.keyed()
             for each in of_stream:
                 segment, source = each.extent.segment, each.extent.source
                 if source is None or not options.where.may_hold(
@@ -307,7 +307,12 @@ class StreamPlanner(Planner):
                     continue
                 stop = None if each.stop_slot is None else (each.last, each.stop_slot)
                 part = SegmentSlice(
-                    name, segment, (each.first, each.first_slot), stop, keyed, visibility.within(segment)
+                    name,
+                    segment,
+                    (each.first, each.first_slot),
+                    stop,
+                    keyed,
+                    await history.cursor(segment).visibility(),
                 )
                 if isinstance(source, Snapshot):
                     pieces += cut(source, ALL.within(each.first, each.last))

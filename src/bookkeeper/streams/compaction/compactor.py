@@ -27,12 +27,13 @@ from ...errors import BKError, RecordRefused, Unsupported
 from ...metadata.walking import gather_bounded
 from ..clock import Reading
 from ..context import NamespaceContext
+from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
 from ..names.logs import LogRecords
 from ..policies.compaction import CompactionPolicy
-from ..reading.history import History
+from ..reading.history import END, History
 from ..reading.queries import last_record
 from ..reading.segment_list import retained
 from ..retention import paging
@@ -193,6 +194,8 @@ class Compactor:
 
     async def _choose(self, policy: CompactionPolicy) -> Choice:
         segments, unread = await self._history.segments(), await self._truncation.unread()
+        if len(decided := await self._history.decided(segments)) < len(segments):
+            unread = min(unread or END, DLSN(segments[len(decided)].number, 0, 0))
         lag = policy.min_lag
         completed = await self._truncation.completion_times(segments, lag, self._latest_ms()) if lag else {}
         return Choice(segments, policy, self._earliest_ms(), unread, await self._final_tombstone(segments), completed)
@@ -220,7 +223,9 @@ class Compactor:
     async def _merge_if_due(self, rule: MergeRule, grace: float, budget: float) -> bool:
         """Merge until nothing is due, and return whether anything was. Clean segments may use `budget` bytes."""
         was_due = False
-        while len(candidates := mergeable((await self._history.store.load()).segments)) > 1:
+        while (
+            len(candidates := mergeable(await self._history.decided((await self._history.store.load()).segments))) > 1
+        ):
             if not was_due and await self._settings.is_offloaded():
                 break
             await gather_bounded(self._measure, unmeasured(candidates), CONCURRENT_LEDGERS)

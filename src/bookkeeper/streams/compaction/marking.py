@@ -81,13 +81,22 @@ class Superseded:
                 async for block in blocks:
                     bit = self._starts.get(segment.number, self._end) + block.before
                     first = first if keys else bit
-                    keys += self._add(await self._source.visible_payloads(segment, block), bit)
+                    keys += self._add(await self._committed(segment, block, bit), bit)
                     self.tombstones[segment.number] += sum(map(is_tombstone, block.records.payloads))
                     if keys and keys * KEY_BYTES >= memory:
                         await self._end_pass(first, keys)
                         keys = 0
         if keys:
             await self._end_pass(first, keys)
+
+    async def _committed(self, segment: SegmentMetadata, block: Block, start: int) -> Sequence[bytes]:
+        """Flag a block's aborted records, and return its payloads with those emptied so that they supersede no key."""
+        payloads = [*block.records.payloads]
+        for index in await self._source.aborted(segment, block):
+            payloads[index] = b""
+            if (bit := start + index) < self._end:
+                self._bits[bit >> 3] |= 1 << (bit & 7)
+        return payloads
 
     def _add(self, payloads: Sequence[bytes], start: int) -> int:
         """Index records by key, and flag earlier records with those keys as superseded. Return the new key count."""

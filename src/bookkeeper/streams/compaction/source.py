@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 
 from ...client.entry import LedgerEntry
@@ -77,13 +77,13 @@ class Source:
         if expected not in (None, segment.stored_records):
             raise _inconsistent(segment)
 
-    async def visible_payloads(self, segment: SegmentMetadata, block: Block) -> Sequence[bytes]:
-        """Return a block's payloads, with an empty one for each hidden record, which must not supersede any key."""
+    async def aborted(self, segment: SegmentMetadata, block: Block) -> list[int]:
+        """Return the indexes of a block's aborted records."""
         visible = await self._history.cursor(segment).visible(segment, block.records)
         if len(visible) == len(block.records):
-            return visible.payloads
-        payloads = dict(zip(visible.positions, visible.payloads, strict=True))
-        return [payloads.get(number, b"") for number in block.records.positions]
+            return []
+        shown = set(visible.positions)
+        return [index for index, number in enumerate(block.records.positions) if number not in shown]
 
     def _decode(self, segment: SegmentMetadata, entry: LedgerEntry) -> Block:
         stored = decode_stored(segment, entry)

@@ -22,6 +22,7 @@ MAX_PRODUCERS = 4000
 SEQUENCES = 1 << 31
 
 _MARKER = Struct(">qhiii")
+_TRANSACTIONAL = Struct(">qhiiiq")
 _FORGOTTEN = Struct(">q")
 _PRODUCER = Struct(">qhiqB")
 _BATCH = Struct(">iiiq")
@@ -36,13 +37,16 @@ class BatchMarker(NamedTuple):
     """The number of records in the batch."""
     skipped: int
     """The number of leading records that an earlier attempt stored. The others follow the marker."""
+    serial: int = 0
+    """The serial number of the batch's transaction, or 0 without one."""
 
     def encode(self) -> bytes:
-        return MARKER + _MARKER.pack(*self)
+        return MARKER + (_TRANSACTIONAL.pack(*self) if self.serial else _MARKER.pack(*self[:-1]))
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
-        return cls(*_MARKER.unpack_from(payload, len(MARKER)))
+        layout = _TRANSACTIONAL if len(payload) > len(MARKER) + _MARKER.size else _MARKER
+        return cls(*layout.unpack_from(payload, len(MARKER)))
 
 
 class _Batch(NamedTuple):
@@ -92,6 +96,13 @@ class ProducerState:
         if len(self._producers) > MAX_PRODUCERS:
             self._forget([next(iter(self._producers))])
         return offset
+
+    def latest(self) -> list[tuple[int, int, int, int]]:
+        """Return each producer's id, epoch, last stored sequence number and time of last use."""
+        return [
+            (producer_id, epoch, (batches[-1].sequence + batches[-1].stored - 1) % SEQUENCES, time_ms)
+            for producer_id, (epoch, _, time_ms, batches) in self._producers.items()
+        ]
 
     def limit_times(self, now_ms: int) -> None:
         """Lower the times that lie in the future, because they were taken while the time was unknown."""

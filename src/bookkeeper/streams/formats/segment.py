@@ -2,7 +2,7 @@
 
 Decimal numbers with `;` between them. The first one packs four fields:
 
-    bits 0-7    version of the layout, 1 to 5
+    bits 0-7    version of the layout, 1 to 6
     bits 8-15   status; its two lowest bits say how far the segment is truncated, the others are the flags below
     bits 28-31  region
     bits 32-63  number of records; 0 while the segment is being written
@@ -13,6 +13,7 @@ The others, by version; those in brackets are there once the segment is complete
     2     ledger, first txid [, last txid, completion time], number [, last entry, last slot]
     3, 4  as 2, and: first entry and slot that are left
     5     as 4, and: sequence id of the first record
+    6     as 5, in a stream with Kafka's transactions. Java and earlier releases refuse it
 
 From version 4 on entries have envelopes (`entry`).
 
@@ -38,6 +39,7 @@ FIRST_NUMBERED = 2
 FIRST_WITH_TRUNCATION = 3
 FIRST_ENVELOPED = 4
 FIRST_WITH_SEQUENCE = 5
+TRANSACTIONAL = 6
 
 NO_TXID = -999
 """The last txid of a segment that has none yet."""
@@ -57,7 +59,7 @@ NO_LEDGER = -1
 _COMPACTED = b";compacted;"
 _MERGED = b";merged;"
 
-_FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11)}
+_FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11), 6: (7, 11)}
 """The field counts of an in-progress and of a completed segment, by version."""
 _NUMBER = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _NUMBERS = re.compile(r"-?[0-9]{1,18}(?:;-?[0-9]{1,18})*", re.ASCII)
@@ -263,6 +265,11 @@ class SegmentMetadata:
     def position_type(self) -> type[DLSN]:
         """The `DLSN` class for this segment. Its instances carry the ledger id if the segment number may be reused."""
         return position_type(self.ledger_id if self.status & TAGGED else UNTAGGED)
+
+    @property
+    def transactional(self) -> bool:
+        """Whether this segment or an earlier one may have records of Kafka's transactions."""
+        return self.version == TRANSACTIONAL
 
     @property
     def enveloped(self) -> bool:

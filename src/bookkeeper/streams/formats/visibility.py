@@ -1,6 +1,6 @@
 """The ranges of stored user records that no reader may deliver (spec streams §9.6). Pure.
 
-`History.visibility` decides them. Decoders get this value with their input, and only apply it.
+`Decisions.visibility` decides them. Decoders get this value with their input, and only apply it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from itertools import pairwise
 
-from .segment import MAX_RECORDS, SegmentMetadata
 from .stored import StoredRecords
 
 
@@ -39,15 +38,6 @@ class Visibility:
             return []
         indexes = range(bisect_right(bounds, start) & ~1, bisect_left(bounds, stop), 2)
         return [range(max(bounds[index], start), min(bounds[index + 1], stop)) for index in indexes]
-
-    def within(self, segment: SegmentMetadata) -> Visibility:
-        """Return the part that applies to a segment whose first sequence id is known."""
-        if not self.bounds:
-            return self
-        stop = segment.sequence_id + (segment.records if segment.completed else MAX_RECORDS)
-        return Visibility(
-            tuple(at for each in self.hidden(segment.sequence_id, stop) for at in (each.start, each.stop))
-        )
 
     def select(self, users: StoredRecords, first_sequence_id: int) -> StoredRecords:
         """Return the visible ones of some user records, given the first sequence id of their segment."""

@@ -12,6 +12,7 @@
   reused                           exists if a segment with records was dropped and its number used again
   topic                            a random id, if a broker serves this existing stream as a topic
   producers                        the state of Kafka's producers, once its ledger is deleted (`producer_state`)
+  aborted                          the index of aborted records (`transactions.index`)
   compaction                       parent of the unpublished and replaced ledgers (`compaction.ledgers`)
   subscribers/<id>                 positions of readers; created on demand
     readLock                       the subscriber's lock
@@ -53,6 +54,9 @@ RETIRED_NAMES = 16_384
 
 KAFKA = ".kafka"
 """The directory of a namespace's topics and brokers."""
+
+TRANSACTIONS = f"{KAFKA}/transactions"
+"""The directory of the notices of Kafka's transactions, which a restore rebuilds instead of copying."""
 
 GROUP_LOGS = "__consumer_offsets"
 """The parent of the streams that store Kafka's consumer groups."""
@@ -116,6 +120,10 @@ class LogPaths:
     @property
     def producers(self) -> str:
         return f"{self.root}/producers"
+
+    @property
+    def aborted(self) -> str:
+        return f"{self.root}/aborted"
 
     @property
     def compaction(self) -> str:

@@ -5,7 +5,7 @@ It starts in the ledger that the segment's metadata names. If that fails, even h
 that compaction or merging has written instead, or to the offloaded file. Positions are the same in all three.
 
 The broker and Spark convert stored entries with decoders of their own. They take the entries from the cursor's `place`,
-call `follow` or `relocate` when that fails, and hand the stream's `Visibility` to the decoder.
+call `follow` or `relocate` when that fails, and hand the segment's `Visibility` to the decoder.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from ..dlsn import DLSN
 from ..formats.kinds import CLOCK_TXIDS
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
-from ..formats.visibility import Visibility
+from ..formats.visibility import ALL_VISIBLE, Visibility
 from ..segments.store import SegmentStore
 from .archived import ArchivedSegment
 from .compacted import CompactedSegment
-from .original import Original, OriginalSegment, visible_end
+from .decisions import Decisions, Frontier
+from .original import Original, OriginalSegment, StillOpen, visible_end
 from .segment_list import lacks_number
 
 T = TypeVar("T")
@@ -38,7 +39,8 @@ class StreamLookups(Protocol):
 
     store: SegmentStore
 
-    async def visibility(self) -> Visibility: ...
+    @property
+    def decisions(self) -> Decisions: ...
     async def first_sequence_id(self, segment: SegmentMetadata) -> int: ...
     async def replacement(self, segment: SegmentMetadata) -> SegmentMetadata | None: ...
     async def archived(self, segment: SegmentMetadata, error: BKError) -> ArchivedSegment | None: ...
@@ -114,10 +116,33 @@ class SegmentCursor:
 
     # --- which are visible ---
 
+    async def frontier(self, entries: int = 0) -> Frontier | None:
+        """Return how far the segment's transactions are decided, or None if no reader has to wait in it."""
+        if not self.segment.transactional:
+            return None
+        if isinstance(self.place, ArchivedSegment):  # only decided segments are offloaded
+            self._stream.decisions.index.invalidate()
+            return None
+        return await self._stream.decisions.frontier(self.place, entries)
+
+    async def visibility(self) -> Visibility:
+        """Return the hidden ones of the segment's decided records."""
+        if not self.segment.transactional:
+            return ALL_VISIBLE
+        frontier = await self.follow(self.frontier)
+        stop = await self.records_before(self.segment.following) if frontier is None else frontier.records
+        return await self._visibility(self.segment, 0, stop)
+
     async def visible(self, member: SegmentMetadata, users: StoredRecords) -> StoredRecords:
-        """Return the user records that readers may get, of those that were written in the segment `member`."""
-        visibility = await self._stream.visibility()
-        return visibility.select(users, await self._first_of(member)) if visibility.bounds and users else users
+        """Return the committed ones of decided user records that were written in the segment `member`."""
+        if not (users and member.transactional):
+            return users
+        visibility = await self._visibility(member, users.positions[0] - 1, users.positions[-1])
+        return visibility.select(users, await self._first_of(member))
+
+    async def _visibility(self, member: SegmentMetadata, start: int, stop: int) -> Visibility:
+        first = await self._first_of(member) if start < stop else 0
+        return await self._stream.decisions.visibility(self.segment, first + start, first + stop)
 
     async def _first_of(self, member: SegmentMetadata) -> int:
         if not lacks_number(member):
@@ -131,12 +156,12 @@ class SegmentCursor:
     ) -> Entries:
         """Yield the entries from `start` on. Records before it, or below `min_txid`, do not count as visible.
 
-        After the last readable entry of an open segment, call `on_wait` and wait for more if `tail` is set; otherwise
-        raise `StillOpen`.
+        After the last readable entry of an open segment, and before an undecided transaction, call `on_wait` and wait
+        if `tail` is set; otherwise raise `StillOpen`.
         """
-        may_hide = not self.segment.completed or bool((await self._stream.visibility()).bounds)
+        may_hide = self.segment.transactional
         while True:
-            records, (number, first, slot), member, entry = self._records(), start, self.segment, -1
+            records, (number, first, slot), done = self._records(), start, (self.segment.number, 0)
             entries = (
                 records.entries(start, tail, on_wait)
                 if isinstance(records, OriginalSegment)
@@ -144,14 +169,26 @@ class SegmentCursor:
             )
             try:
                 async with aclosing(entries):
+                    may_wait = may_hide and await self.frontier() is not None
                     async for member, entry, stored in entries:
+                        if may_wait:
+                            await self._until_decided(entry, stored, on_wait if tail else None)
                         users = stored.users(slot if entry == first and member.number == number else 0, min_txid)
                         yield member, entry, await self.visible(member, users) if may_hide else users, stored
+                        done = member.number, entry + 1
                 return
             except BKError as error:
-                start = max(start, DLSN(member.number, entry + 1, 0))
+                start = max(start, DLSN(*done, 0))
                 if not await self.relocate(error) or self._was_truncated(start):
                     raise
+
+    async def _until_decided(self, entry: int, stored: StoredRecords, on_wait: Callable[[], None] | None) -> None:
+        decisions = self._stream.decisions
+        while (key := await decisions.blocker(self.segment, entry, stored)) is not None:
+            if on_wait is None:
+                raise StillOpen
+            on_wait()
+            await decisions.outcomes.wait(key)
 
     def _was_truncated(self, position: DLSN) -> bool:
         """Return whether the ledger that has replaced the listed one lacks records from `position` on."""
@@ -161,17 +198,24 @@ class SegmentCursor:
 
     async def last(self) -> Original | None:
         """Return the last entry that has visible records, with only those."""
-        return await self.follow(lambda: self._records().last(self.visible))
+        frontier = await self.follow(self.frontier)
+
+        async def select(member: SegmentMetadata, users: StoredRecords) -> StoredRecords:
+            if frontier is not None and users:
+                users = users.where(each <= frontier.records for each in users.positions)
+            return await self.visible(member, users)
+
+        return await self.follow(lambda: self._records().last(select))
 
     async def count(self, start: DLSN, end: DLSN) -> int:
         """Count the visible records from `start` to before `end`."""
-        total, visibility = await self._stored_between(start, end), await self._stream.visibility()
-        if total and visibility.bounds:
-            first = await self._first_of(self.segment)
-            for hidden in visibility.hidden(first, first + await self.records_before(self.segment.following)):
-                low, high = [await self.find_record(each - first + 1) for each in (hidden.start, hidden.stop)]
-                total -= await self._stored_between(max(low, start), min(high, end))
-        return max(total, 0)
+        if not self.segment.transactional or self.segment.cleaned is not None:
+            return await self._stored_between(start, end)
+        frontier = await self.follow(self.frontier)
+        low, high = await self.records_before(start), await self.records_before(end)
+        high = high if frontier is None else min(high, frontier.records)
+        bounds = (await self._visibility(self.segment, low, high)).bounds
+        return max(high - low, 0) - sum(bounds[1::2]) + sum(bounds[::2])
 
     async def _stored_between(self, start: DLSN, end: DLSN) -> int:
         return max(await self.stored_before(end) - await self.stored_before(start), 0) if start < end else 0

@@ -13,7 +13,6 @@ from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
-from ..formats.visibility import ALL_VISIBLE, Visibility
 from ..names.paths import LogPaths
 from ..names.windows import NEWEST, Focus, Window, omits_older
 from ..retention.mark import Mark, read_mark
@@ -21,8 +20,11 @@ from ..retention.offloaded import OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments.store import SegmentStore
 from ..segments.tags import first_unseen, has_issuer
+from ..transactions.index import AbortedIndex
+from ..transactions.notices import Outcomes
 from .archived import ArchivedSegment
 from .cursor import SegmentCursor
+from .decisions import Decisions, Undecided
 from .segment_list import after, lacks_number, numbered, retained, still_retained, version_of
 from .starts import EARLIEST
 
@@ -60,13 +62,21 @@ class History:
     def cursor(self, segment: SegmentMetadata) -> SegmentCursor:
         return SegmentCursor(self, segment)
 
-    async def visibility(self) -> Visibility:
-        """Return which user records are hidden from every reader. No stored format hides any.
+    @cached_property
+    def decisions(self) -> Decisions:
+        assert self._context is not None
+        assert self._paths is not None
+        index = AbortedIndex(self._context.tree, self._paths, self._context.notices, self.store.check_identity)
+        outcomes = Outcomes(self._context.notices, self._paths.name, index.invalidate)
+        return Decisions(self.store, index, outcomes, self.first_sequence_id)
 
-        Cursors ask for each segment, and for each entry of an open one. A broker asks with each change of the segment
-        list, and Spark for each plan.
-        """
-        return ALL_VISIBLE
+    async def first_undecided(self, newest: Sequence[SegmentMetadata]) -> Undecided | None:
+        """Return the record at which readers wait for a transaction, given the end of the segment list."""
+        return await self.decisions.first_undecided() if newest and newest[-1].transactional else None
+
+    async def decided(self, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+        """Return the oldest segments up to any that a transaction keeps from being rewritten or deleted."""
+        return await self.decisions.decided(segments) if segments and segments[-1].transactional else segments
 
     async def keyed(self) -> bool:
         return self._settings is not None and await self._settings.keyed()

@@ -34,18 +34,20 @@ async def first_record(history: History) -> Record:
 async def last_record(history: History) -> Record:
     """Return the newest visible record. Raises `StreamEmptyError`."""
     segments = await history.near(END)
-    found = await _last_in(history, segments)
+    undecided = await history.first_undecided(segments)
+    last = END.segment if undecided is None else undecided.position.segment
+    found = await _last_in(history, segments, last)
     if found is None and omits_older(segments):
-        found = await _last_in(history, await history.segments())
+        found = await _last_in(history, await history.segments(), last)
     if found is None:
         raise StreamEmptyError("the stream has no records")
     return found
 
 
-async def _last_in(history: History, segments: Sequence[SegmentMetadata]) -> Record | None:
+async def _last_in(history: History, segments: Sequence[SegmentMetadata], last: int) -> Record | None:
     keyed, schema = await history.keyed(), await history.schema()
     for segment in reversed(retained(segments)):
-        if segment.completed and not segment.stored_records:
+        if segment.number > last or (segment.completed and not segment.stored_records):
             continue
         try:
             found = await history.cursor(segment).last()
@@ -64,6 +66,8 @@ async def count_records(history: History, start: DLSN, until: DLSN | None) -> in
     """Count the retained records from `start` to before `until`, or to the visible end if that is None."""
     segments, total = await _range_ends(history, start, END if until is None else until)
     check_position(segments, start)
+    if (undecided := await history.first_undecided(segments)) is not None:
+        until = min(until or END, undecided.position)
     for segment in retained(segments):
         first, end = max(start, segment.first), segment.following
         end = end if until is None else min(end, until)
@@ -80,8 +84,8 @@ async def count_records(history: History, start: DLSN, until: DLSN | None) -> in
 async def _range_ends(history: History, start: DLSN, until: DLSN) -> tuple[Sequence[SegmentMetadata], int]:
     """Return the segments at both ends of a range, and the number of records in the omitted ones between them.
 
-    Sequence ids give that number unless records were removed. Compaction proceeds from the oldest segment, so it has
-    processed none after one that it has not.
+    Sequence ids give that number unless records were removed or aborted. Compaction proceeds from the oldest segment,
+    so it has processed none after one that it has not.
     """
     first = await history.near(start)
     if not omits_newer(first) or until <= (before := first[-1]).following:
@@ -92,9 +96,8 @@ async def _range_ends(history: History, start: DLSN, until: DLSN) -> tuple[Seque
             return [*first, *last], 0
         if last and last[0].number <= until.segment and last[0].truncation is Truncation.ACTIVE:
             omitted = last[0].sequence_id - before.sequence_id - before.records
-            if omitted >= 0:
-                hidden = (await history.visibility()).hidden(last[0].sequence_id - omitted, last[0].sequence_id)
-                return [*first, *last], omitted - sum(map(len, hidden))
+            if omitted >= 0 and not last[0].transactional:
+                return [*first, *last], omitted
     return await history.near(start, ALL), 0
 
 
@@ -102,12 +105,18 @@ async def sequence_id_before(history: History, record: Record, count: int) -> in
     """Return the sequence id `count` visible records before `record` (at least 0)."""
     position, options = record.position, ScanOptions(skip_truncated=True)
     wanted = await _stored_id_before(history, record.sequence_id, position, count)
-    for hidden in reversed((await history.visibility()).hidden(0, record.sequence_id)):
-        if wanted >= hidden.stop:
+    segments = await history.near(position)
+    if not any(each.transactional for each in segments):
+        return wanted
+    for segment in reversed(retained(await history.with_sequence_ids(await history.segments()))):
+        if segment.completed and segment.sequence_id + segment.records <= wanted:
             break
-        start, _ = await resolve(history, SequenceId(hidden.start), options)
-        position, count = start, count - await count_records(history, start, position)
-        wanted = await _stored_id_before(history, hidden.start, position, count)
+        for hidden in reversed((await history.cursor(segment).visibility()).hidden(0, record.sequence_id)):
+            if wanted >= hidden.stop:
+                break
+            start, _ = await resolve(history, SequenceId(hidden.start), options)
+            position, count = start, count - await count_records(history, start, position)
+            wanted = await _stored_id_before(history, hidden.start, position, count)
     return wanted
 
 

@@ -142,6 +142,8 @@ async def resolve(history: History, start: StartAt, options: ScanOptions) -> tup
     if isinstance(start, DLSN):
         start = continued(segments, start, options)
     position, min_txid = await _resolve(history, segments, start, options)
+    if windows.omits_older(segments) and position.segment <= segments[0].number:  # an old transaction is undecided
+        segments = await history.near(position)
     return issued(segments, position), min_txid
 
 
@@ -183,7 +185,14 @@ async def _resolve(
 
 
 async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Return the position after the stream's last visible record. A roll's new segment counts once it has records."""
+    """Return the position after the stream's last visible record, and before any undecided transaction."""
+    end = await _stored_end(history, segments)
+    undecided = await history.first_undecided(segments)
+    return end if undecided is None else min(end, undecided.position)
+
+
+async def _stored_end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
+    """A roll's new segment counts once it has records."""
     unfinished = [segment for segment in segments if not segment.completed]
     if not unfinished:
         return after(segments)
@@ -319,6 +328,8 @@ class RangePlanner:
     async def load_near(self, position: DLSN) -> None:
         """Reload and measure the segments near a position, or all if they are few. Raises `StreamNotFoundError`."""
         await self._load(EARLIEST, position, 0)
+        if self._is_partial and position == END and (found := await self.history.first_undecided(self.layout.segments)):
+            await self._load(EARLIEST, found.position, ALL)
 
     async def load_all(self) -> None:
         """Extend the loaded segments to all."""
@@ -392,7 +403,10 @@ class RangePlanner:
             ledger = await self._measure(segment)
         segment = await self.history.numbered(segments, segment) if ledger.last >= 0 else numbered(segments, segment)
         final = ledger.metadata.closed and (segment.completed or ledger.last >= 0)
-        return Extent(segment, known_end(ledger, segment), final, ledger.bytes, segment.records, ledger)
+        end = known_end(ledger, segment)
+        if (frontier := await self.history.cursor(segment).frontier(end)) is not None and frontier.entry < end:
+            return Extent(segment, frontier.entry, False, ledger.bytes * frontier.entry // end, 0, ledger)
+        return Extent(segment, end, final, ledger.bytes, segment.records, ledger)
 
     async def locate(self, start: DLSN | SequenceId) -> DLSN:
         """Convert the start that a user requested into a DLSN to checkpoint. If the start no longer exists, report data

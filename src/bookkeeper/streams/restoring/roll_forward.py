@@ -19,6 +19,7 @@ from dataclasses import replace
 
 from ...client.client import BookKeeper
 from ...errors import (
+    BookKeeperError,
     InvalidStreamNameError,
     MetadataError,
     NamespaceNotBoundError,
@@ -43,6 +44,7 @@ from ..names.namespaces import CLUSTER, NamespaceSettings, bind, resolve
 from ..operations import Streams
 from ..segments import receipts
 from ..stream import Stream, rename_stream
+from ..topics.transactions.restoring import complete_notices
 from .adoption import Adoption, prepare_stream
 from .baseline import BASELINE_FORMAT, Baseline
 from .ledgers import HeldLedgers, UnknownPassword
@@ -162,6 +164,7 @@ class _Attempt:
         streams = [each for each in await gather_bounded(self._adopt, due, STREAMS_AT_ONCE) if each is not None]
         names = {path: await topics[path].restore() for path in sorted({each.namespace for each in due})}
         await restore_sinks(self._tree, self._ledgers, baseline, committed, markers)
+        await self._restore_transactions(lineages)
         settled = found.drafts | {each.ledger_id for each in found.labels if self._is_decided(each)}
         settled = settled - self._unsettled | found.unneeded
         ledgers = [await self._ledgers.get(each) for each in sorted(candidates)]
@@ -178,6 +181,19 @@ class _Attempt:
     def _may_lack_receipts(self) -> bool:
         age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)
         return age_ms > receipts.certain_ms() or self._ledgers.may_miss_ledgers or self._ledgers.gave_up
+
+    async def _restore_transactions(self, lineages: Sequence[Lineage]) -> None:
+        """Rebuild the outcomes of Kafka's transactions. Only their readers wait for that, and brokers try again."""
+        used = {
+            each.namespace for each in lineages for one in each.sightings if any(s.transactional for s in one.segments)
+        }
+        for path, namespace in self._namespaces.items():
+            if path in used or await self._tree.get(namespace.context.notices.root) is not None:
+                await self._tree.make(namespace.context.notices.root)
+                try:
+                    await complete_notices(namespace)
+                except BookKeeperError as error:
+                    log.warning("cannot yet restore the outcomes of the transactions in %s: %s", path, error)
 
     def _is_decided(self, label: Label) -> bool:
         """A namespace that the backup lacks may live in another store, and use a copy there."""

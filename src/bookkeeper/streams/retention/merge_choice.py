@@ -184,6 +184,7 @@ class _Growing:
             and segment.sequence_id == last.sequence_id + last.records
             and segment.sequence_id + segment.records - first.sequence_id < MAX_RECORDS
             and segment.first_txid >= max(last.first_txid, last.last_txid)
+            and segment.version == first.version
             and not (segment.status ^ first.status) & (TAGGED | PRODUCER_STATE)
             and segment.ledger_id >> BLOCK_BITS == first.ledger_id >> BLOCK_BITS  # the leader epoch
         )

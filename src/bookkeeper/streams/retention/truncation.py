@@ -305,12 +305,14 @@ class Truncation:
         now_ms: int,
         latest_ms: Callable[[], int] | None = None,
         in_force: Callable[[], Awaitable[bool]] | None = None,
+        decided: Callable[[Sequence[SegmentMetadata]], Awaitable[Sequence[SegmentMetadata]]] | None = None,
     ) -> Retained:
         """Truncate and delete the segments that have expired under a retention policy.
 
         - `now_ms`: a lower bound of the current time, in milliseconds since 1970.
         - `latest_ms`: returns an upper bound of the current time. If None, stored completion times are trusted.
         - `in_force`: called before deleting, to confirm that the policy still applies. If not, the segments are kept.
+        - `decided`: cuts the expired segments before the first with an undecided transaction.
         """
         mark = await self._mark()
         if policy.mode is RetentionMode.NONE:
@@ -320,6 +322,8 @@ class Truncation:
         if policy.max_age is not None and latest_ms is not None:
             segments = await self._dated(segments, policy.max_age, latest_ms())
         gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
+        if decided is not None:
+            gone = [*await decided(gone)]
         if gone and in_force is not None and not await in_force():
             gone = []
         before = cut(policy, gone)

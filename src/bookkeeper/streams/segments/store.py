@@ -35,6 +35,9 @@ class SegmentStore(Protocol):
     Changes use compare-and-set: after another owner's change they raise `NotOwnerError` and have no effect.
     """
 
+    transactional: bool
+    """Whether new segments may hold records of Kafka's transactions."""
+
     async def load(self) -> StreamState:
         """Read the stream's segments, highest segment number and highest transaction id. May raise `NotOwnerError` if
         another writer has taken the stream over."""

@@ -98,6 +98,7 @@ OPERATIONS = {
         ResourceType.TOPIC: "READ WRITE CREATE DELETE ALTER DESCRIBE DESCRIBE_CONFIGS ALTER_CONFIGS",
         ResourceType.GROUP: "READ DELETE DESCRIBE DESCRIBE_CONFIGS ALTER_CONFIGS",
         ResourceType.CLUSTER: "CREATE ALTER DESCRIBE CLUSTER_ACTION DESCRIBE_CONFIGS ALTER_CONFIGS IDEMPOTENT_WRITE",
+        ResourceType.TRANSACTIONAL_ID: "WRITE DESCRIBE",
     }.items()
 }
 """The operations that Kafka defines for each kind of resource that the broker has."""

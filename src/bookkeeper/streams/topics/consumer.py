@@ -81,6 +81,9 @@ async def offsets_from(stream: Stream, start: PartitionStart) -> Offsets:
     history = stream.history
     segments = await history.with_sequence_ids(await history.ends())
     first, end = await start_offset(history, segments), await end_offset(history, segments)
+    stored_end = end
+    if (undecided := await history.first_undecided(segments)) is not None:
+        end = max(min(end, undecided.offset), first)
     if isinstance(start, datetime):
         found = await find_offset_at_time(history, segments, epoch_ms(start))
         return Offsets(end if found is None else min(found[0], end), end)
@@ -94,9 +97,9 @@ async def offsets_from(stream: Stream, start: PartitionStart) -> Offsets:
             first = max(first, await sequence_id_before(history, last, -start - 1))
             end = max(end, last.sequence_id + 1)
         return Offsets(first, end)
-    if not first <= start <= end:
-        raise IncorrectParameterError(f"offset {start} is not in {stream.name}: choose from {first} to {end}")
-    return Offsets(start, end)
+    if not first <= start <= stored_end:
+        raise IncorrectParameterError(f"offset {start} is not in {stream.name}: choose from {first} to {stored_end}")
+    return Offsets(start, max(start, end))
 
 
 def _reader(stream: Stream, start: StartAt, *, tail: bool, recovers: bool = False) -> StreamReader:

@@ -2,6 +2,7 @@
 
 Each partition of the offsets topic is a log of *changes*, which are JSON objects. A change that exceeds one record is
 split into several, and counts only if its last record is stored. A snapshot is a change that replaces all groups.
+The same logs hold the states of transactional ids (§10.1).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import json
 import struct
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,7 +20,9 @@ from typing import Any, NamedTuple
 from ...errors import StreamMetadataError
 from ...metadata.walking import concurrently
 from ..errors import TruncatedError
+from ..formats.transactions import Transaction, TransactionKey
 from ..operations import Streams
+from ..reading.reader import StreamReader
 from .catalog import Topics
 from .topic import OFFSETS_TOPIC
 
@@ -90,6 +93,8 @@ class StoredGroup:
     offsets: dict[TopicPartition, CommittedOffset] = field(default_factory=dict)
     with_epoch: set[TopicPartition] = field(default_factory=set)
     """The offsets whose leader epoch came from the client."""
+    pending: dict[tuple[TransactionKey, TopicPartition], tuple[CommittedOffset, bool]] = field(default_factory=dict)
+    """The offsets of transactions whose outcome is not yet applied, oldest first, and whether each had an epoch."""
 
     @property
     def topics(self) -> list[str]:
@@ -126,12 +131,25 @@ def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = 
     return {"g": group_id, "remove": None if partitions is None else list(partitions)}
 
 
-def snapshot_change(groups: Mapping[str, StoredGroup]) -> Change:
-    return {
+def pending_change(
+    group_id: str, pending: Mapping[tuple[TransactionKey, TopicPartition], tuple[CommittedOffset, bool]]
+) -> Change:
+    rows = [[*key, *partition, has_epoch, *offset] for (key, partition), (offset, has_epoch) in pending.items()]
+    return {"g": group_id, "pending": rows} if rows else {}
+
+
+def end_change(group_id: str, key: TransactionKey, *, committed: bool) -> Change:
+    return {"g": group_id, "end": key, "committed": committed}
+
+
+def snapshot_change(groups: Mapping[str, StoredGroup], transactions: Iterable[Transaction] = ()) -> Change:
+    snapshot: Change = {
         "snapshot": [
-            generation_change(name, g) | commit_change(name, g.offsets, g.with_epoch) for name, g in groups.items()
+            generation_change(name, g) | commit_change(name, g.offsets, g.with_epoch) | pending_change(name, g.pending)
+            for name, g in groups.items()
         ]
     }
+    return snapshot | {"transactions": rows} if (rows := [*transactions]) else snapshot
 
 
 def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
@@ -139,6 +157,8 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
         groups.clear()
         for each in change["snapshot"]:
             apply_change(groups, each)
+        return
+    if "transactions" in change or ("end" in change and change["g"] not in groups):
         return
     group = groups.setdefault(change["g"], StoredGroup())
     if "state" in change:
@@ -153,6 +173,35 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
     for topic, partition in removed or ():
         group.offsets.pop((topic, partition), None)
         group.with_epoch.discard((topic, partition))
+    if group.pending or "pending" in change:
+        _apply_pending(group, change)
+
+
+def _apply_pending(group: StoredGroup, change: Change) -> None:
+    """As in Kafka, of two committed offsets the one that was sent later counts, whichever was committed first."""
+    replaced = {(row[0], row[1]) for row in (*change.get("commit", ()), *(change.get("remove") or ()))}
+    ended = TransactionKey(*change["end"]) if "end" in change else None
+    for (key, partition), (offset, has_epoch) in reversed([*group.pending.items()]):
+        if key == ended and change["committed"]:
+            group.offsets[partition] = offset
+            (group.with_epoch.add if has_epoch else group.with_epoch.discard)(partition)
+            replaced.add(partition)
+        if key == ended or partition in replaced:
+            del group.pending[key, partition]
+    for producer_id, serial, topic, index, has_epoch, *fields in change.get("pending", ()):
+        group.pending.pop(place := (TransactionKey(producer_id, serial), (topic, index)), None)
+        group.pending[place] = CommittedOffset(*fields), has_epoch
+
+
+def apply_transactions(transactions: dict[str, Transaction], change: Change) -> None:
+    """Apply a change to the transactional ids, which stay in the order of their last change."""
+    if "snapshot" in change:
+        transactions.clear()
+    for name in change.get("expired", ()):
+        transactions.pop(name, None)
+    for each in map(Transaction.from_row, change.get("transactions", ())):
+        transactions.pop(each.name, None)
+        transactions[each.name] = each
 
 
 def encode_change(change: Change) -> list[bytes]:
@@ -172,29 +221,41 @@ class Replayed(NamedTuple):
     size: int
     """The bytes that were read."""
     first_segment: int | None
+    transactions: dict[str, Transaction]
 
 
 async def replay(namespace: Streams, stream: str) -> Replayed:
     """Rebuild the groups in one partition of the offsets topic. Raises `StreamMetadataError` and a reader's errors."""
     groups: dict[str, StoredGroup] = {}
+    transactions: dict[str, Transaction] = {}
+
+    def apply(change: Change) -> None:
+        apply_change(groups, change)
+        apply_transactions(transactions, change)
+
+    async with namespace.open_reader(stream, tail=False, recover_abandoned=False) as reader:
+        return Replayed(groups, *await read_changes(reader, stream, apply), transactions)
+
+
+async def read_changes(reader: StreamReader, stream: str, apply: Callable[[Change], None]) -> tuple[int, int | None]:
+    """Call `apply` for each whole change. Return the bytes read, and the number of the first segment."""
     parts: list[bytes] | None = None
     size, first_segment = 0, None
-    async with namespace.open_reader(stream, tail=False, recover_abandoned=False) as reader:
-        async for record in reader:
-            size, first_segment = size + len(record.payload), first_segment or record.segment
-            try:
-                version, flags = record.payload[:2]
-                if version != FORMAT:
-                    raise ValueError(f"format {version} needs a newer release")
-                parts = [] if flags & FIRST else parts
-                if parts is not None:
-                    parts.append(record.payload[2:])
-                    if flags & LAST:
-                        apply_change(groups, json.loads(b"".join(parts)))
-                        parts = None
-            except (ValueError, KeyError, TypeError) as error:
-                raise StreamMetadataError(f"cannot read record {record.sequence_id} of {stream}: {error}") from None
-    return Replayed(groups, size, first_segment)
+    async for record in reader:
+        size, first_segment = size + len(record.payload), first_segment or record.segment
+        try:
+            version, flags = record.payload[:2]
+            if version != FORMAT:
+                raise ValueError(f"format {version} needs a newer release")
+            parts = [] if flags & FIRST else parts
+            if parts is not None:
+                parts.append(record.payload[2:])
+                if flags & LAST:
+                    apply(json.loads(b"".join(parts)))
+                    parts = None
+        except (ValueError, KeyError, TypeError) as error:
+            raise StreamMetadataError(f"cannot read record {record.sequence_id} of {stream}: {error}") from None
+    return size, first_segment
 
 
 async def read_groups(namespace: Streams, group_id: str | None = None) -> dict[str, StoredGroup]:

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -34,6 +34,7 @@ from ..errors import StreamEmptyError
 from ..formats.decoding import decode_stored
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
+from ..formats.transactions import stamp
 from ..formats.visibility import ALL_VISIBLE, Visibility
 from ..names.windows import NEWEST, is_same_list, omits_older, only_appended
 from ..reading.archived import ArchivedSegment
@@ -44,6 +45,7 @@ from ..reading.seek import position_of
 from ..reading.segment_list import has_gap, with_offsets
 from ..reading.times import find_offset_at_latest_time, find_offset_at_time
 from ..stream import Stream
+from ..transactions.index import PAGE_RECORDS
 from .offsets import end_of_epoch, epoch_of, start_offset
 
 log = logging.getLogger(__name__)
@@ -54,6 +56,7 @@ MAX_HIDDEN_RECORDS = 1_000_000
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
 CONCURRENT_SIZES = 16
+MAX_OFFSET = 1 << 63
 
 
 Repeat = Callable[[str, Callable[[], Awaitable[object]], float], Coroutine[None, None, None]]
@@ -78,6 +81,8 @@ class SegmentRead(NamedTuple):
     epoch: int
     keyed: bool
     visibility: Visibility
+    stop: int = MAX_OFFSET
+    """No entry that starts at or after this offset may be converted."""
 
 
 class StoredEntries(NamedTuple):
@@ -173,7 +178,6 @@ class PartitionReader:
         """The high watermark. It never falls."""
         self._compacted_end = 0
         """Compaction may have removed records below this offset."""
-        self._visibility = ALL_VISIBLE
         self.lost_records = False
         """Whether records below `end` were dropped. Their offsets are used again, so a new reader must take over."""
         self.segments: list[SegmentMetadata] = []
@@ -210,6 +214,21 @@ class PartitionReader:
     @property
     def has_open_broker_segment(self) -> bool:
         return any(not each.completed and each.status & PRODUCER_STATE for each in self.ledger_segments[-2:])
+
+    @property
+    def transactional(self) -> bool:
+        return bool(self.ledger_segments) and self.ledger_segments[-1].transactional
+
+    @property
+    def native_from(self) -> int:
+        """The first offset of the open segment that is being tailed, which has no transactions; else `MAX_OFFSET`."""
+        tailed = self._tailing is not None and self.segments and self.segments[-1].ledger_id == self._tailing[0]
+        return self.segments[-1].sequence_id if tailed else MAX_OFFSET
+
+    @property
+    def last_position(self) -> DLSN:
+        """The entry of the newest record that was acknowledged in an open segment."""
+        return DLSN(*self._last_entry, 0)
 
     async def load_stream(self) -> Stream:
         """Return the stream, loading it on the first call. The partition's reads and writers share this handle."""
@@ -306,10 +325,11 @@ class PartitionReader:
         native = last is not None and not last.completed and not last.status & PRODUCER_STATE
         if native or self._codec_read_at != -1:
             await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
-        self._visibility = await history.visibility()
         self._sizes.changes += own != self.ledger_segments or segments[:1] != self.segments[:1]
         self.segments, self.ledger_segments, self._compacted_end = segments, own, _compacted_end(segments)
         self.end, self._ends = max(self.end, 0 if last is None else last.sequence_id + last.records), ends
+        if self.loaded and self.transactional:
+            self._on_change()  # at once, so that no undecided record passes for a stable one
         await self._tail(last if native else None)
         self.loaded = True
         if before != (True, self.start, segments[-2:]):
@@ -434,6 +454,9 @@ class PartitionReader:
     async def epoch_at(self, offset: int) -> int:
         return self._epoch_of(await self._segment_with(offset))
 
+    async def stamp_at(self, offset: int) -> int:
+        return stamp(await self._segment_with(offset), offset)
+
     def _epoch_of(self, segment: SegmentMetadata) -> int:
         return min(epoch_of(segment.ledger_id), self._epoch.value)
 
@@ -449,9 +472,9 @@ class PartitionReader:
             log.info("%s: the producer state was deleted with its segment", self.name)
         return None, lost or (bool(segments) and segments[0].number > 1)
 
-    def is_as_written(self, start: int, end: int) -> bool:
-        """Return whether no record in a range of offsets is removed or hidden, so that a cached copy may be served."""
-        return start >= self._compacted_end and not (self._visibility.bounds and self._visibility.hidden(start, end))
+    def is_as_written(self, start: int) -> bool:
+        """Return whether no record from an offset on is removed, so that a cached copy may be served."""
+        return start >= self._compacted_end
 
     async def last_offset(self) -> int:
         """Return the offset of the last visible record, or -1."""
@@ -473,12 +496,17 @@ class PartitionReader:
         return has_room or not segment.stored_records
 
     async def convert(
-        self, offset: int, begin: Callable[[SegmentRead], C], add_entries: Callable[[C, StoredEntries], Awaitable[bool]]
+        self,
+        offset: int,
+        begin: Callable[[SegmentRead], C],
+        add_entries: Callable[[C, StoredEntries], Awaitable[bool]],
+        stable: int | None = None,
     ) -> C:
         """Read from the segment that holds `offset`, and return a converter that has moved past at least that offset.
 
         - `begin`: creates the converter. It is called again if the segment moves to another ledger or to a file.
         - `add_entries`: gives the converter as many entries as it wants, and returns whether it took the last.
+        - `stable`: the last stable offset, to read only committed records.
         """
         listed = await self._segment_with(offset)
         cursor = self.stream.history.cursor(listed)
@@ -488,10 +516,13 @@ class PartitionReader:
                 await self.refresh()
             if offset < self.start:  # truncated records must not pass for a gap
                 raise StreamStateError(f"offset {offset} was deleted while it was being read")
-            visibility = self._visibility.within(segment)
-            converter = begin(SegmentRead(segment, offset, self._epoch_of(segment), self._keyed, visibility))
+            visibility, stop = await self._committed(segment, offset, stable)
+            converter = begin(SegmentRead(segment, offset, self._epoch_of(segment), self._keyed, visibility, stop))
             try:
-                await self._fill(cursor, converter, partial(add_entries, converter))
+                if (shown := visibility.next_shown(offset)) > offset:
+                    converter.skip_to(shown)
+                else:
+                    await self._fill(cursor, converter, partial(add_entries, converter))
             except BKError:
                 if converter.offset == offset:  # otherwise the next read handles it
                     raise
@@ -503,13 +534,19 @@ class PartitionReader:
 
         return await cursor.follow(read)
 
+    async def _committed(self, segment: SegmentMetadata, offset: int, stable: int | None) -> tuple[Visibility, int]:
+        """Return the aborted records near an offset, and where a read must stop. No entry has a page of records."""
+        if stable is None or not segment.transactional or segment.cleaned is not None:
+            return ALL_VISIBLE, MAX_OFFSET
+        end = min(stable, segment.sequence_id + segment.records) if segment.completed else stable
+        stop = min(end, offset + PAGE_RECORDS)
+        return await self.stream.history.decisions.visibility(segment, offset, min(end, stop + PAGE_RECORDS)), stop
+
     async def _fill(
         self, cursor: SegmentCursor, converter: Converter, add_entries: Callable[[StoredEntries], Awaitable[bool]]
     ) -> None:
         segment, offset = cursor.stored, converter.offset
-        if (shown := self._visibility.next_shown(offset)) > offset:
-            converter.skip_to(min(shown, self.end))
-        elif (archive := self._archives.take(segment.ledger_id, offset)) is not None:
+        if (archive := self._archives.take(segment.ledger_id, offset)) is not None:
             await self._read_archive(archive, segment, converter)
         elif isinstance(cursor.place, ArchivedSegment):
             entries = await cursor.place.entries_near(offset - segment.sequence_id + 1)
@@ -523,7 +560,8 @@ class PartitionReader:
         for refreshed in (False, True):
             if refreshed:
                 await self.refresh()
-            await self._load_codec(self.segments)  # first: an open segment may be completed during an await
+            while self.segments and self.segments[-1].ledger_id != self._codec_read_at:
+                await self._load_codec(self.segments)  # first: an open segment may be completed during an await
             await self._include(offset)
             if (index := bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)) > 0:
                 segment = self.segments[index - 1]
@@ -536,13 +574,14 @@ class PartitionReader:
     async def _stored_entries(self, cursor: SegmentCursor) -> StoredEntries:
         """An open segment ends with the acknowledged entries, which can be ahead of its last add confirmed."""
         segment = cursor.stored
-        assert segment.stored_ledger_id is not None
-        assert segment.completed or segment.number == self._last_entry[0]
+        if not segment.completed and segment.number != self._last_entry[0]:  # it has rolled since it was looked up
+            segment = replace(segment, completed=True)
         end = known_end(await self._open(segment), segment) if segment.completed else self._last_entry[1] + 1
 
         async def read(first: int, size: int) -> list[EntrySpan]:
             return await read_spans(await self._open(segment), first, min(end - first, MAX_READ_ENTRIES), max(size, 1))
 
+        assert segment.stored_ledger_id is not None
         return StoredEntries(segment.stored_ledger_id, end, cursor.entry_with, read)
 
     async def _open(self, segment: SegmentMetadata) -> LedgerReader:

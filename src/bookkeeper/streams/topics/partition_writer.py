@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, Self
 
 from ...errors import BookKeeperError, NotOwnerError
+from ...metadata.tree import Check, Operation, Written
 from ..dlsn import DLSN
 from ..formats.codec import MAX_BODY_BYTES, Compression
 from ..formats.entry import encode_entry
@@ -27,6 +28,9 @@ VISIBILITY_SECONDS = 0.05
 """Native readers see the last record this long after its acknowledgement. A shorter time costs more adds."""
 
 CLOSE_SECONDS = 10.0
+
+UNBOUNDED = 1 << 60
+"""The queue limit of a group log. The real bound is that each connection has at most one change in flight."""
 
 Entry = EncodedEntry
 Acknowledgement = asyncio.Future[Positions]
@@ -77,10 +81,11 @@ class PartitionWriter(_OwnedLog):
     def __init__(self, stream: Stream, writer: StreamWriter) -> None:
         super().__init__(stream, writer)
         self.keyed, self.schema = writer.core.keyed, writer.core.schema
+        self.transactional = writer.core.sender.store.transactional
         self.clock = stream.context.ledgers.clock
 
     @classmethod
-    async def open(cls, stream: Stream, confirm: Callable[[], Awaitable[None]]) -> Self:
+    async def open(cls, stream: Stream, confirm: Callable[[], Awaitable[None]], transactional: bool = False) -> Self:
         """Lock and recover a partition. `confirm` is awaited in between, and can refuse by raising."""
         try:
             lock = await stream.lock(LOCK_SECONDS)
@@ -91,7 +96,9 @@ class PartitionWriter(_OwnedLog):
         except BaseException:
             await lock.release()
             raise
-        return cls(stream, await stream.open_writer(lock, writer_policy, status=PRODUCER_STATE))
+        return cls(
+            stream, await stream.open_writer(lock, writer_policy, status=PRODUCER_STATE, transactional=transactional)
+        )
 
     async def recovered(self) -> Sequence[SegmentMetadata]:
         """Return the newest segments as the recovery left them, if they are known."""
@@ -134,13 +141,23 @@ class PartitionWriter(_OwnedLog):
 class GroupLogWriter(_OwnedLog):
     """Appends to a partition of the offsets topic."""
 
+    def __init__(self, stream: Stream, writer: StreamWriter, held: Check) -> None:
+        super().__init__(stream, writer)
+        self._held = held
+
     @classmethod
-    async def open(cls, namespace: Streams, name: str, pending_bytes: int) -> Self:
+    async def open(cls, namespace: Streams, name: str) -> Self:
         def policy(stored: StreamPolicy) -> WritePolicy:
-            return replace(writer_policy(stored), pending_bytes=pending_bytes)
+            return replace(writer_policy(stored), pending_bytes=UNBOUNDED)
 
         stream = await Stream.load(namespace.context, name)
-        return cls(stream, await stream.open_writer(await stream.lock(LOCK_SECONDS), policy))
+        lock = await stream.lock(LOCK_SECONDS)
+        held = Check(lock.member.path)
+        return cls(stream, await stream.open_writer(lock, policy), held)
+
+    async def commit(self, operation: Operation) -> Written:
+        """Change the metadata store, unless the log's lock was lost at any time."""
+        return await self._stream.context.tree.commit([self._held, operation])
 
     def append(self, record: bytes) -> asyncio.Future[DLSN]:
         return self._writer.append_nowait(record)

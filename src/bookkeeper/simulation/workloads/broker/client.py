@@ -89,6 +89,7 @@ def decode_batches(data: bytes) -> dict[int, KafkaRecord]:
     return {
         each.offset: KafkaRecord(each.value, each.key, each.timestamp, tuple(each.headers))
         for batch in MemoryRecords(b"".join(batches))
+        if not batch.is_control_batch
         for each in batch
     }
 
@@ -152,6 +153,7 @@ class KafkaClient:
 
     def __init__(self, runtime: Runtime, seeds: Sequence[Address], timeout: float = 30.0) -> None:
         self.timeout = timeout
+        self.read_committed = False
         self._runtime = runtime
         self._seeds = seeds
         self._connections: dict[Address, Connection] = {}
@@ -211,9 +213,9 @@ class KafkaClient:
     async def to_group(self, name: str, group: str, **body: Any) -> Message:
         return await self.call(await self.coordinator(group), name, group_id=group, **body)
 
-    async def produce(self, topic: str, partition: int, batch: bytes) -> Message:
+    async def produce(self, topic: str, partition: int, batch: bytes, name: str | None = None) -> Message:
         """Produce one batch without retrying, and return the partition's part of the response."""
-        request = produce_request(topic, partition, batch)
+        request = produce_request(topic, partition, batch) | {"transactional_id": name}
         return produce_result(await self.call(await self.leader(topic, partition), "Produce", **request))
 
     async def fetch(self, topic: str, partition: int, offset: int, wait_ms: int = 500, size: int = 1 << 20) -> Message:
@@ -221,6 +223,7 @@ class KafkaClient:
         response, with `records` decoded into a dict by offset, and the `next_offset` to fetch from."""
         wanted = [{"partition": partition, "fetch_offset": offset, "partition_max_bytes": size}]
         request = {"max_wait_ms": wait_ms, "min_bytes": 1, "topics": [{"topic": topic, "partitions": wanted}]}
+        request["isolation_level"] = int(self.read_committed)
         result = (await self.call(await self.leader(topic, partition), "Fetch", **request))["responses"][0]
         found: Message = result["partitions"][0]
         records = {at: each for at, each in decode_batches(found["records"]).items() if at >= offset}
@@ -229,7 +232,8 @@ class KafkaClient:
 
     async def list_offset(self, topic: str, partition: int, timestamp: int = -1) -> Message:
         topics = [{"name": topic, "partitions": [{"partition_index": partition, "timestamp": timestamp}]}]
-        return _first_partition(await self.call(await self.leader(topic, partition), "ListOffsets", topics=topics))
+        request: Message = {"topics": topics, "isolation_level": int(self.read_committed)}
+        return _first_partition(await self.call(await self.leader(topic, partition), "ListOffsets", **request))
 
     async def commit(self, group: str, topic: str, partition: int, offset: int, **member: Any) -> Message:
         topics = [{"name": topic, "partitions": [{"partition_index": partition, "committed_offset": offset}]}]
@@ -237,7 +241,9 @@ class KafkaClient:
 
     async def committed(self, group: str, topic: str, partition: int) -> Message:
         topics = [{"name": topic, "partition_indexes": [partition]}]
-        return _first_partition(await self.to_group("OffsetFetch", group, topics=topics))
+        return _first_partition(
+            await self.to_group("OffsetFetch", group, topics=topics, require_stable=self.read_committed)
+        )
 
 
 def produce_request(topic: str, partition: int, batch: bytes, acks: int = -1) -> Message:

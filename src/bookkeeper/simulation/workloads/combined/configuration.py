@@ -101,6 +101,8 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     run.kinds = run.kinds or ("pause bookie",)
     if rng.random() < 0.2 or options.compacting:
         _add_compaction(rng, run)
+    if options.transacting:
+        _add_transactions(rng, run)
     _add_merging(rng, run)
     run.settings["packedFencesThreshold"] = rng.choice((1, 1, 1, 3, 0))
     _add_groups(rng, run)
@@ -214,6 +216,17 @@ def _add_compaction(rng: random.Random, run: Configuration) -> None:
     run.slow_programs += subset(rng, ("compactors", "keyed operators", "keyed readers"), 0.25)
     run.seconds = run.seconds if outages.LONG_OUTAGE in run.kinds else 4 + run.seconds / 2
     run.triggers += (COMPACTION_STEP,) * 6
+
+
+def _add_transactions(rng: random.Random, run: Configuration) -> None:
+    names = ["brokers"] * rng.randint(1, 2) + ["transactional producers"] * rng.randint(1, 3)
+    names += subset(rng, ("committed consumers", "committed readers"), 0.7)
+    names += subset(rng, ("transaction operators", "maintainers"), 0.3)
+    run.programs = {name: count for name, count in run.programs.items() if name in CLUSTER_PROGRAMS}
+    run.programs |= {name: names.count(name) for name in names}
+    run.kinds += (
+        subset(rng, ("kill client", "pause client", "expire session"), 0.5) if not run.acknowledges_early else ()
+    )
 
 
 def _add_outages(rng: random.Random, run: Configuration) -> None:

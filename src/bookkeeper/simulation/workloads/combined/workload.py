@@ -91,6 +91,7 @@ class CombinedWorkload:
         self._streams: StreamPrograms | None = None
         self._keyed: KeyedPrograms | None = None
         self._verify_topic: Callable[[BookKeeper], Awaitable[None]] | None = None
+        self._verify_transactions: Callable[[BookKeeper], Awaitable[None]] | None = None
         self._drains: Drains | None = None
         self._restorer: Restorer | None = None
         for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
@@ -179,13 +180,18 @@ class CombinedWorkload:
             table |= self._keyed.table
         await self.sim.on(VERIFIER, bk.close())
         if "brokers" in self.configuration.programs:
-            from .compacted_topic import CompactedTopic  # both need the `broker` extra
+            from .compacted_topic import CompactedTopic  # these need the `broker` extra
             from .kafka import KafkaPrograms
+            from .transactions import TransactionPrograms
 
             table |= (kafka := KafkaPrograms(self.sim, programs, self._streams.checker)).table
             if self._keyed is not None:
                 table |= (topic := CompactedTopic(self.sim, programs, kafka, self._keyed)).table
                 self._verify_topic = topic.verify
+            if "transactional producers" in self.configuration.programs:
+                table |= (transactions := TransactionPrograms(self.sim, programs, kafka)).table
+                await self._on_verifier(self._with_client(transactions.prepare))
+                self._verify_transactions = transactions.verify
         if "drainers" in self.configuration.programs:
             self._drains = Drains(self.sim, self._streams.checker)
             table["drainers"] = "drainer", self._drains.operate
@@ -266,12 +272,18 @@ class CombinedWorkload:
             await self._await_scrubbing()
         if self._keyed is not None:
             await self._on_verifier(self._finish_compaction(self._keyed))
+        if self._verify_transactions is not None:
+            await self._on_verifier(self._with_client(self._verify_transactions))
         await asyncio.sleep(CLOSE_SECONDS)
         check_leaks(self.world, [VERIFIER])
         for name in self.faults.live:
             await self.cluster.stop_bookie_only(name)
         await asyncio.sleep(CLOSE_SECONDS)
         check_leaks(self.world, self.faults.live)
+
+    async def _with_client(self, work: Callable[[BookKeeper], Awaitable[None]]) -> None:
+        async with self._client(VERIFIER) as bk:
+            await work(bk)
 
     async def _check_drain(self, drains: Drains) -> None:
         async with self._client(VERIFIER) as bk:

@@ -15,7 +15,7 @@ import functools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from ....client.client import BookKeeper
 from ....client.readable import ReadableLedger
@@ -29,6 +29,8 @@ from ..planned_faults import RECOVERY_SECONDS
 from .configuration import Configuration
 
 PASSWORD = b"simulated"
+T = TypeVar("T")
+
 OPERATION_SECONDS = 60.0
 """Virtual seconds within which every client call must succeed or fail, under any fault (spec safety LV-2)."""
 
@@ -58,7 +60,7 @@ async def time_limit(what: str, operations: int = 1) -> AsyncIterator[None]:
         raise Violation(f"{what} takes more than {operations * OPERATION_SECONDS:.0f} seconds") from error
 
 
-async def eventually(failure: str, attempt: Callable[[], Awaitable[None]]) -> None:
+async def eventually(failure: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat `attempt` on a healthy cluster until it succeeds. Raises `Violation` after `RECOVERY_SECONDS`."""
     now = asyncio.get_running_loop().time
     deadline = now() + RECOVERY_SECONDS

@@ -1,0 +1,45 @@
+"""Moves money between accounts in Kafka transactions, exactly once however often it is killed.
+
+    python examples/transfers.py localhost:9092 100
+    bookkeeper spark to-table postings /tmp/postings
+
+Each transfer is a debit and a credit in the topic `postings`. Every fifth is declined after its debit, and aborted. The
+number of the next transfer is committed in the same transaction, in a group's offset metadata.
+"""
+
+import json
+import sys
+from contextlib import closing
+
+from confluent_kafka import Consumer, Producer, TopicPartition
+
+TOPIC = "postings"
+ACCOUNTS = ("cash", "rent", "savings")
+
+
+def main(servers: str, count: int) -> None:
+    producer = Producer({"bootstrap.servers": servers, "transactional.id": "transfers"})
+    producer.list_topics(TOPIC)  # creates it
+    producer.init_transactions()  # aborts what a killed run has left open
+
+    def post(number: int, account: str, cents: int) -> None:
+        producer.produce(TOPIC, json.dumps({"transfer": number, "account": account, "cents": cents}), account)
+
+    with closing(Consumer({"bootstrap.servers": servers, "group.id": "transfers"})) as progress:
+        [stored] = progress.committed([TopicPartition(TOPIC, 0)])
+        for number in range(int(stored.metadata or 0), count):
+            producer.begin_transaction()
+            post(number, ACCOUNTS[number % 3], -100 - number)
+            producer.flush()
+            print(f"debited {number}", flush=True)
+            if number % 5 == 4:
+                producer.abort_transaction()
+                continue
+            post(number, ACCOUNTS[(number + 1) % 3], 100 + number)
+            following = TopicPartition(TOPIC, 0, 0, metadata=str(number + 1))
+            producer.send_offsets_to_transaction([following], progress.consumer_group_metadata())
+            producer.commit_transaction()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]))

@@ -1,0 +1,81 @@
+"""A transactional Kafka producer whose caller decides each request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from ....broker.errors import Code
+from ....broker.network.messages import Message
+from .client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
+from .requests import RequestFailed
+
+TRANSACTIONAL = 0x10
+
+
+class TransactionalProducer:
+    """Each call retries as clients do, and returns the final error code. It raises `RequestFailed` without one."""
+
+    def __init__(self, client: KafkaClient, name: str, attempts: int = 100) -> None:
+        self.client, self.name, self._attempts = client, name, attempts
+        self.producer_id = self.epoch = -1
+        self._sequences: Counter[tuple[str, int]] = Counter()
+
+    @property
+    def identity(self) -> Message:
+        return {"transactional_id": self.name, "producer_id": self.producer_id, "producer_epoch": self.epoch}
+
+    async def retry(self, attempt: Callable[[], Awaitable[Message]]) -> Message:
+        for _ in range(self._attempts):
+            with suppress(OSError):
+                code = (result := await attempt())["error_code"]
+                if code not in {*RETRIABLE, Code.CONCURRENT_TRANSACTIONS, Code.UNSTABLE_OFFSET_COMMIT}:
+                    return result
+            self.client.reset()
+            await asyncio.sleep(0.3)
+        raise RequestFailed
+
+    async def _call(self, api: str, **body: Any) -> Message:
+        return await self.client.call(await self.client.coordinator(self.name), api, **self.identity, **body)
+
+    async def initialise(self, timeout_ms: int = 60_000) -> Code:
+        result = await self.retry(lambda: self._call("InitProducerId", transaction_timeout_ms=timeout_ms))
+        if not result["error_code"]:
+            self.producer_id, self.epoch, self._sequences = result["producer_id"], result["producer_epoch"], Counter()
+        return Code(result["error_code"])
+
+    async def add(self, topic: str, *partitions: int) -> Code:
+        fields = self.identity | {"topics": [{"name": topic, "partitions": [*partitions]}]}
+
+        async def attempt() -> Message:
+            response = await self._call("AddPartitionsToTxn", **{f"v3_and_below_{k}": v for k, v in fields.items()})
+            results = response["results_by_topic_v3_and_below"][0]["results_by_partition"]
+            return {"error_code": max(each["partition_error_code"] for each in results)}
+
+        return Code((await self.retry(attempt))["error_code"])
+
+    def batch(self, topic: str, partition: int, records: Sequence[KafkaRecord]) -> bytes:
+        return encode_batch(records, (self.producer_id, self.epoch, self._sequences[topic, partition]), TRANSACTIONAL)
+
+    async def produce(self, topic: str, partition: int, records: Sequence[KafkaRecord]) -> Code:
+        batch = self.batch(topic, partition, records)
+        code = Code((await self.retry(lambda: self.client.produce(topic, partition, batch, self.name)))["error_code"])
+        self._sequences[topic, partition] += 0 if code else len(records)
+        return code
+
+    async def send_offset(self, group: str, topic: str, offset: int, metadata: str = "", **member: Any) -> Code:
+        """Add a group, and send its offset in partition 0."""
+        wanted = {"partition_index": 0, "committed_offset": offset, "committed_metadata": metadata}
+        body = self.identity | member | {"topics": [{"name": topic, "partitions": [wanted]}]}
+
+        async def attempt() -> Message:
+            return {**(await self.client.to_group("TxnOffsetCommit", group, **body))["topics"][0]["partitions"][0]}
+
+        added = await self.retry(lambda: self._call("AddOffsetsToTxn", group_id=group))
+        return Code(added["error_code"] or (await self.retry(attempt))["error_code"])
+
+    async def end(self, commit: bool) -> Code:
+        return Code((await self.retry(lambda: self._call("EndTxn", committed=commit)))["error_code"])

@@ -1,0 +1,242 @@
+"""Transactional producers, their readers and an operator as programs of the combined workload.
+
+Producers share their transactional ids, so they fence each other. A record that may be committed has a key of its own,
+and one that will be aborted takes a committed record's key, which compaction must keep.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from functools import partial
+
+from .... import KeyedRecord
+from ....broker.errors import Code
+from ....broker.network.messages import Message
+from ....client.client import BookKeeper
+from ....errors import StreamStateError
+from ....metadata.format_level import mark_new_cluster
+from ....streams.namespace import Namespace
+from ....streams.topics.catalog import Topics
+from ....streams.topics.transactions.admin import finish_unattended
+from ....streams.topics.upgrade import upgrade_namespace
+from ...checkers.history import Violation
+from ...checkers.transactions import Attempt, TransactionChecker
+from ..broker.brokers import PORT
+from ..broker.client import KafkaClient, KafkaRecord, produce_request
+from ..broker.requests import RequestFailed, checked
+from ..broker.transactional import TransactionalProducer
+from ..ledgers.clients import Program
+from ..ledgers.programs import Programs, eventually
+from ..simulation import Simulation
+from ..streams.base import namespace_of
+from .kafka import ATTEMPTS, TOLERATED, KafkaPrograms
+
+TOPIC = "transfers"
+PARTITIONS = range(2)
+NAMES = ("first", "second", "fourth")
+
+ENDED = {Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.UNKNOWN_TOPIC_OR_PARTITION}
+
+
+def _succeeds(code: Code, *tolerated: Code) -> None:
+    checked({"error_code": code}, {*ENDED, *tolerated})
+
+
+class TransactionPrograms:
+    """Uses one topic through the brokers of `kafka`, and directly."""
+
+    def __init__(self, sim: Simulation, programs: Programs, kafka: KafkaPrograms) -> None:
+        self._sim, self._programs, self._kafka, self._counts = sim, programs, kafka, sim.report.counts
+        self._checker = TransactionChecker()
+        self._prepared: dict[str, tuple[TransactionalProducer, Attempt]] = {}
+        """By machine, a transaction that only lacks its commit. Like Flink's checkpoint, it survives a crash."""
+        # A restore keeps only the notices of unfinished transactions, and a fenced producer then finds none.
+        self._unknown = (Code.INVALID_TXN_STATE,) if programs.configuration.restores else ()
+        self.table: dict[str, tuple[str, Program]] = {
+            "transactional producers": ("tp", self.produce),
+            "committed consumers": ("tc", self.consume),
+            "committed readers": ("tr", self.read),
+            "transaction operators": ("to", self.operate),
+        }
+
+    async def prepare(self, bk: BookKeeper) -> None:
+        namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("transactions")
+        await mark_new_cluster(bk.context.driver.unwrapped)
+        await upgrade_namespace(namespace)
+        configs = {"segment.ms": rng.choice(("700", "2000", "60000"))}
+        if rng.random() < 0.4:
+            grace = "3600000" if self._programs.configuration.restores else "500"
+            configs |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0", "file.delete.delay.ms": grace}
+        await Topics(namespace).create(TOPIC, len(PARTITIONS), configs)
+        await Topics(namespace).create_offsets_topic(rng.choice((1, 2)))
+
+    # --- writing ---
+
+    async def produce(self, bk: BookKeeper, rng: random.Random) -> None:
+        machine = bk.context.runtime.hostname()
+        await asyncio.sleep(rng.random() * 0.5)
+        with self._kafka.client(bk) as client:
+            if machine in self._prepared:
+                self._prepared[machine][0].client = client
+                await self._commit(machine)
+            producer = TransactionalProducer(client, rng.choice(NAMES), ATTEMPTS)
+            _succeeds(await producer.initialise(timeout_ms := rng.choice((1500, 20_000))))
+            await self._check_offset(producer, producer.name)
+            while not self._programs.stopped:
+                await self._transact(machine, producer, rng, timeout_ms)
+                await asyncio.sleep(rng.choice((0.0, 0.0, 0.5)))
+
+    async def _transact(
+        self, machine: str, producer: TransactionalProducer, rng: random.Random, timeout_ms: int
+    ) -> None:
+        attempt, commits, client = self._checker.begin(producer.name), rng.random() < 0.6, producer.client
+        late = await client.new_connection(await client.coordinator(producer.name)) if rng.random() < 0.15 else None
+        try:
+            if late is not None:
+                await asyncio.wait_for(late.send("ApiVersions"), client.timeout)
+            for partition in rng.choices(PARTITIONS, k=rng.randint(1, 3)):
+                _succeeds(await producer.add(TOPIC, partition))
+                records = self._records(attempt, partition, commits, rng)
+                _succeeds(await producer.produce(TOPIC, partition, records), *self._unknown)
+                await asyncio.sleep(rng.choice((0.0, 0.0, 0.3)))
+            if late is not None:  # a copy of an earlier transaction's commit arrives now
+                late.send("EndTxn", **producer.identity, committed=True)
+                await asyncio.sleep(0.05)
+        finally:
+            if late is not None:
+                late.transport.close()
+        if rng.random() < 0.6:
+            _succeeds(await producer.send_offset(f"{producer.name}s", TOPIC, 0, str(attempt.number)), *self._unknown)
+            attempt.has_offset = True
+        if commits:
+            self._prepared[machine] = producer, attempt
+            await asyncio.sleep(rng.choice((0.0, 0.0, 0.0, 1.0)))
+            await self._commit(machine)
+        else:
+            await self._abort(producer, attempt, rng, timeout_ms)
+
+    def _records(self, attempt: Attempt, partition: int, commits: bool, rng: random.Random) -> list[KafkaRecord]:
+        keys = [
+            value for each in self._checker.attempts if each.committed for at, value in each.values if at == partition
+        ]
+        values = [self._checker.offer(attempt, partition) for _ in range(rng.randint(1, 3))]
+        return [KafkaRecord(each, rng.choice(keys) if keys and not commits else each) for each in values]
+
+    async def _commit(self, machine: str) -> None:
+        producer, attempt = self._prepared[machine]
+        attempt.commit_requested = True
+        code = await producer.end(True)
+        del self._prepared[machine]
+        _succeeds(code)
+        attempt.committed = True
+        self._counts["transactions committed"] += 1
+
+    async def _abort(
+        self, producer: TransactionalProducer, attempt: Attempt, rng: random.Random, timeout_ms: int
+    ) -> None:
+        """Abandon a transaction, abort it, or give up a batch in flight and start a new epoch as clients then do."""
+        self._counts["transactions aborted"] += 1
+        if (choice := rng.random()) < 0.15:
+            raise RequestFailed
+        if choice < 0.6:
+            _succeeds(await producer.end(False))
+            return
+        partition, client = attempt.values[-1][0], producer.client
+        batch = producer.batch(TOPIC, partition, self._records(attempt, partition, False, rng))
+        other = await client.new_connection(await client.leader(TOPIC, partition))
+        try:
+            other.send("Produce", **produce_request(TOPIC, partition, batch), transactional_id=producer.name)
+            _succeeds(await producer.initialise(timeout_ms))
+        finally:
+            other.transport.close()
+
+    async def operate(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Abort a transaction, or append a record without a broker."""
+        await asyncio.sleep(rng.random() * 5)
+        namespace, partition = namespace_of(self._sim, bk), rng.choice(PARTITIONS)
+        if self._programs.stopped:
+            return
+        if rng.random() < 0.5:
+            for each in (await namespace.transactions.list())[:1]:
+                await namespace.transactions.abort(each.transactional_id)
+            return
+        async with namespace.open_writer(f"{TOPIC}/{partition}", lock_timeout=2) as writer:
+            value = self._checker.offer(attempt := self._checker.begin(""), partition)
+            attempt.commit_requested = True
+            await writer.append(KeyedRecord(value, value).encode())
+            attempt.committed = True
+            await asyncio.sleep(rng.choice((0.0, 2.0)))
+
+    # --- reading ---
+
+    async def _check_offset(self, producer: TransactionalProducer, name: str) -> None:
+        producer.client.read_committed, least = True, self._checker.latest_offset(name)
+        found = checked(await producer.retry(partial(producer.client.committed, f"{name}s", TOPIC, 0)))
+        self._checker.offset_fetched(int(found["metadata"] or -1), least)
+
+    async def consume(self, bk: BookKeeper, rng: random.Random) -> None:
+        await asyncio.sleep(rng.random())
+        with self._kafka.client(bk) as client:
+            client.read_committed, partition, size = True, rng.choice(PARTITIONS), rng.choice((1, 1 << 20))
+            offset = rng.randint(0, checked(await client.list_offset(TOPIC, partition), TOLERATED)["offset"])
+            while not self._programs.stopped and rng.random() < 0.95:
+                offset = self._fetched(
+                    partition, offset, checked(await client.fetch(TOPIC, partition, offset, 1000, size), TOLERATED)
+                )
+
+    def _fetched(self, partition: int, offset: int, result: Message) -> int:
+        values = {at: each.value for at, each in result["records"].items()}
+        self._checker.delivered(partition, range(offset, end := int(result["next_offset"])), values)
+        self._counts["committed records fetched"] += len(values)
+        return end
+
+    async def read(self, bk: BookKeeper, rng: random.Random) -> None:
+        await asyncio.sleep(rng.random())
+        partition, offset, tail = rng.choice(PARTITIONS), 0, rng.random() < 0.7
+        async with namespace_of(self._sim, bk).open_reader(f"{TOPIC}/{partition}", tail=tail) as reader:
+            while not self._programs.stopped and (records := await reader.read(timeout=3)):
+                values = {each.sequence_id: each.value or b"" for each in records}
+                self._checker.delivered(partition, range(offset, offset := max(values) + 1), values)
+                self._counts["committed records read"] += len(values)
+
+    # --- after the faults ---
+
+    async def verify(self, bk: BookKeeper) -> None:
+        """Check that a broker, or else maintenance alone, ends every transaction, and that all readers then agree."""
+        runtime, namespace = bk.context.runtime, namespace_of(self._sim, bk)
+        start = partial(self._kafka.start_broker, bk, rng := runtime.random("transactions"))
+        broker = await start() if rng.random() < 0.5 else None
+
+        async def finish() -> None:
+            if broker is None:
+                await finish_unattended(namespace)
+            if left := await namespace.transactions.list():
+                raise StreamStateError(str(left))
+
+        await eventually("a transaction hangs", finish)
+        final = [await eventually("a partition is unreadable", partial(_read_all, namespace, at)) for at in PARTITIONS]
+        self._checker.verify(final)
+        broker, client = broker or await start(), KafkaClient(runtime, [(runtime.hostname(), PORT)])
+        for name in NAMES:
+            await self._check_offset(TransactionalProducer(client, name, 300), name)
+        for partition in PARTITIONS:
+            offset, end = 0, 1
+            for _ in range(100):
+                result = checked(await client.retry(partial(client.fetch, TOPIC, partition, offset)))
+                if (offset := self._fetched(partition, offset, result)) == (end := result["high_watermark"]):
+                    break
+            else:
+                raise Violation(f"a consumer is stuck at offset {offset} of {end} in partition {partition}")
+        self._checker.verify(final)
+        client.reset()
+        await broker.stop()
+
+
+async def _read_all(namespace: Namespace, partition: int) -> dict[int, bytes]:
+    await namespace.recover(name := f"{TOPIC}/{partition}")
+    async with namespace.open_reader(name, tail=False) as reader:
+        found = {each.sequence_id: each.value or b"" async for each in reader}
+    if (count := await namespace.count(name)) != len(found):
+        raise Violation(f"{name} has {len(found)} committed records, but its count is {count}")
+    return found

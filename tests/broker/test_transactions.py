@@ -1,0 +1,76 @@
+"""Transactions with real clients, and beside Apache Kafka."""
+
+import asyncio
+import subprocess
+import sys
+
+import aiokafka
+import confluent_kafka as ck
+import pytest
+
+import bookkeeper.spark
+from bookkeeper.testing import EmbeddedCluster
+from tests.support import tables
+from tests.support.references import ROOT
+
+from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS
+from .differential.transactions import SINGLE_KAFKA, observe
+from .java.server import kafka_server
+
+pytestmark = pytest.mark.slow
+
+
+def test_the_examples_table_has_exactly_the_committed_transfers(cluster, servers, tmp_path):
+    def update_table():
+        bookkeeper.spark.to_table(None, uri, "postings", str(tmp_path), retry_timeout=30)
+        return tables.rows(tmp_path, "transfer, cents", "order by 1, 2")
+
+    uri = f"distributedlog-{cluster.uri}?namespace=/streams"
+    command = [sys.executable, ROOT / "examples/transfers.py", servers, "20"]
+    expected = [(number, sign * (100 + number)) for number in range(20) if number % 5 != 4 for sign in (-1, 1)]
+    for debits in (3, 3, 5):
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            for _ in range(debits):
+                process.stdout.readline()
+            process.kill()
+        assert set(update_table()) <= set(expected)
+    subprocess.run(command, check=True, timeout=300)
+    assert update_table() == expected
+
+
+async def test_python_clients_reach_the_end_behind_aborted_records(servers, name):
+    async with aiokafka.AIOKafkaProducer(bootstrap_servers=servers, transactional_id=name) as producer:
+        for value in b"x", b"a", b"y":
+            await producer.begin_transaction()
+            await producer.send_and_wait(name, value, partition=0)
+            await (producer.commit_transaction if value == b"a" else producer.abort_transaction)()
+    for start, expected in (0, [b"a"]), (2, []):
+        async with aiokafka.AIOKafkaConsumer(bootstrap_servers=servers, isolation_level="read_committed") as consumer:
+            consumer.assign([partition := aiokafka.TopicPartition(name, 0)])
+            consumer.seek(partition, start)
+            values = []
+            while await consumer.position(partition) < 3:
+                values += [each.value for each in (await consumer.getmany(timeout_ms=100)).get(partition, ())]
+        assert values == await asyncio.to_thread(read_with_librdkafka, servers, name, start) == expected
+
+
+def read_with_librdkafka(servers, topic, start):
+    consumer, values = ck.Consumer({"bootstrap.servers": servers, "group.id": "g", "enable.partition.eof": True}), []
+    consumer.assign([ck.TopicPartition(topic, 0, start)])
+    while not (message := consumer.poll(120)).error():
+        values.append(message.value())
+    consumer.close()
+    assert (message.error().code(), message.offset()) == (ck.KafkaError._PARTITION_EOF, 3)
+    return values
+
+
+@pytest.mark.long
+def test_the_broker_responds_as_kafka_does(tmp_path):
+    with (
+        kafka_server(tmp_path, KAFKA_SETTINGS | SINGLE_KAFKA) as theirs,
+        EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
+    ):
+        for seed in range(12):
+            results = [asyncio.run(observe(each, seed)) for each in (ours.bootstrap_servers, theirs)]
+            for number, (own, kafkas) in enumerate(zip(*results, strict=True)):
+                assert own == kafkas, (seed, [each[:3] for each in results[1][: number + 1]], own, kafkas)

@@ -1,0 +1,59 @@
+"""Mutations of Kafka's transactions. Most are faults that other brokers have shipped."""
+
+from bookkeeper.broker.groups.coordinator import Coordinator
+from bookkeeper.streams.compaction.source import Source
+from bookkeeper.streams.reading.decisions import Decisions
+from bookkeeper.streams.topics.transactions import coordinator, rules
+from bookkeeper.streams.topics.transactions.stable import StableOffset
+
+from .registry import mutation, returning
+from .searches import Seeds
+
+
+def runs(violation, **options):
+    return Seeds("combined", transacting=True, production=False, violation=violation, **options)
+
+
+@mutation(runs("aborted read"))
+def the_stable_offset_is_one_too_high(monkeypatch):
+    real = StableOffset.offset.fget
+    monkeypatch.setattr(StableOffset, "offset", property(lambda self: min(real(self) + 1, self._log.end)))
+
+
+@mutation(runs("aborted read"))
+def an_abort_is_decided_before_it_is_applied(monkeypatch):
+    monkeypatch.setattr(rules.Transaction, "decided_through", lambda self, *_: self.serial - (self.state == "open"))
+
+
+@mutation(runs("aborted read"))
+def a_new_leader_forgets_open_transactions(monkeypatch):
+    monkeypatch.setattr(Decisions, "first_undecided", returning(None))
+
+
+@mutation(runs("aborted read", restoring=True))
+def a_restore_forgets_aborts(monkeypatch):
+    monkeypatch.setattr(coordinator, "hidden_row", lambda partition, _: [*partition, []])
+
+
+@mutation(runs("lost write"))
+def pending_offsets_expire(monkeypatch):
+    async def expire(self):
+        for group in self.stored.values():
+            group.pending.clear()
+
+    monkeypatch.setattr(Coordinator, "_expire", expire)
+
+
+@mutation(runs("aborted read|INVALID_TXN_STATE"))
+def a_late_commit_decides_the_next_transaction(monkeypatch):
+    monkeypatch.setattr(rules, "end", lambda *given, end=rules.end: end(*given[:-1], float("inf")))
+
+
+@mutation(runs("aborted read|lost write"))
+def aborted_records_supersede_keys(monkeypatch):
+    monkeypatch.setattr(Source, "aborted", returning([]))
+
+
+@mutation(runs("hangs"))
+def transactions_never_time_out(monkeypatch):
+    monkeypatch.setattr(coordinator.TransactionCoordinator, "abort_overdue", returning(None))
