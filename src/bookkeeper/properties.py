@@ -94,6 +94,8 @@ class Properties:
     def parse(self, text: str, path: Path | None = None) -> Properties:
         """Add the definitions in `text`. Includes are followed only if the file's `path` is known."""
         if path and PROFILE_HEADER in text:
+            if not 2 <= text.count("-----END CERTIFICATE-----") == text.count("-----BEGIN ") - 1:
+                raise ConfigurationError(f"the profile {path} is incomplete: copy it again, or create a new one")
             self.definitions.setdefault("profileFile", []).append(Definition(str(path.absolute()), str(path)))
         in_pem = False  # the lines of a private key must not be logged as unknown settings
         for origin, line in _logical_lines(text, f"{path}, " if path else ""):

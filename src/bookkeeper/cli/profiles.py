@@ -59,6 +59,7 @@ def create_command(
     if kafka:
         files = _run(join, namespace, lambda profiles: profiles.create_kafka(name, grants, out, replace=replace))
         print_line(f"wrote {', '.join(map(str, files))}. Keep them secret.")
+        print_notice(f"note: if you move {name}.librdkafka.properties, correct its ssl.ca.location")
         if read and not group:
             print_notice("note: without --group, a consumer can neither subscribe nor commit offsets")
     else:

@@ -39,12 +39,21 @@ def secret_of(profile):
     return profile.read_text().partition("PRIVATE KEY-----")[2].split()[1]
 
 
-def test_a_profile_takes_further_settings_and_windows_line_ends(profile, ca, tmp_path, caplog):
-    profile.write_text(f"zkTimeout=7\n{profile.read_text()}throttle=8\n", newline="\r\n")
+@pytest.mark.parametrize("lost", [10, 100, 800])
+def test_a_truncated_profile_is_refused(profile, lost):
+    profile.write_bytes(profile.read_bytes()[:-lost])
+    with pytest.raises(ConfigurationError, match="copy it again"):
+        SettingsSources(profile)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_profile_takes_further_settings_and_windows_line_ends(profile, ca, tmp_path, caplog, encoding):
+    secret = secret_of(profile)
+    profile.write_text(f"zkTimeout=7\n{profile.read_text()}throttle=8\n", encoding, newline="\r\n")
     config = SettingsSources(profile).resolve().client_settings()
     assert (config.metadataServiceUri, config.zkTimeout, config.throttle) == (URI, 7, 8)
     assert not caplog.text
-    assert secret_of(profile) not in config.model_dump_json()
+    assert secret not in config.model_dump_json()
     assert Machine(tmp_path / "certs", ca).serves(config.model_dump())
 
 

@@ -1,0 +1,63 @@
+"""One profile connects Spark's driver, executors and jobs to a secure cluster, and its key stays in the file."""
+
+import asyncio
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import bookkeeper.spark
+from bookkeeper.cli.settings import SparkClusterOptions
+from bookkeeper.cli.spark.common import namespace_uri, with_settings
+from bookkeeper.spark.launch import spark_session
+from bookkeeper.spark.session import close_idle
+from tests.support.joined import joined_cluster
+
+from .support import SparkCluster
+
+
+def run_jobs(spark, profile, outputs):
+    bookkeeper.spark.enable(spark)
+    assert spark.sparkContext.parallelize(["app.profile"], 1).map(os.path.isfile).collect() == [True]
+    rows = spark.sql("select cast(cast(id as string) as binary) as payload from range(0, 10, 1, 1)")
+    rows.write.format("bookkeeper").mode("append").save(profile=profile, stream="first")
+    records = spark.readStream.format("bookkeeper").load(profile=profile, stream="first", startingOffsets="earliest")
+    sink = records.select("payload").writeStream.format("bookkeeper").trigger(availableNow=True)
+    query = sink.start(profile=profile, stream="second", checkpointLocation=str(outputs / "checkpoint"))
+    query.awaitTermination()
+    assert bookkeeper.spark.lag("/streams", query.lastProgress, profile=profile) == {"first": 0}
+    command = SparkClusterOptions(bookie_conf=Path(profile))
+    options = with_settings(command, "-o", [])
+    copied = spark.read.format("bookkeeper").load(
+        uri=namespace_uri(command, "/streams", options), stream="second", **options
+    )
+    (outputs / "plan").write_text(copied._jdf.queryExecution().toString())
+    assert sorted(int(row.payload) for row in copied.collect()) == list(range(10))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1500)
+def test_a_profile_connects_spark_and_stays_out_of_its_records(tmp_path, shared_spark):
+    profile, outputs = tmp_path / "app.profile", tmp_path / "outputs"
+    (events := outputs / "events").mkdir(parents=True)  # the UI is built from these
+    settings = {"spark.driver.host": "127.0.0.1", "spark.executor.memory": "512m", "spark.files": str(profile)}
+    settings |= {"spark.eventLog.enabled": "true", "spark.eventLog.compress": "false", "spark.cores.max": "1"}
+    settings |= {"spark.eventLog.dir": str(events)}
+    shared_spark.close()
+
+    async def main():
+        async with joined_cluster(tmp_path, 3) as cluster:
+            await cluster.run("profile", "create", "app", "--join", cluster.machines[0].join)
+            with (
+                closing(SparkCluster(tmp_path / "spark")) as nodes,
+                spark_session("tests", nodes.url, settings) as spark,
+            ):
+                run_jobs(spark, str(profile), outputs)
+            close_idle()
+
+    asyncio.run(main())
+    files = [*outputs.rglob("*"), *(tmp_path / "spark").rglob("std*")]
+    recorded = b"".join(path.read_bytes() for path in files if path.is_file())
+    assert b"app.profile" in recorded
+    assert profile.read_bytes().partition(b"PRIVATE KEY-----")[2].split()[1] not in recorded
