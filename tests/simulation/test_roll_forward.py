@@ -522,3 +522,15 @@ async def test_adopted_streams_are_listed_with_the_ids_that_commits_name(site):
     await site.recover()
     assert (len(before), dict(await Topics(site.ns).stored())) == (4, before)
     assert await site.read("renamed") == "x"
+
+
+@simulated
+async def test_an_emptied_segment_does_not_come_back_before_a_compacted_copy(site):
+    await site.ns.create("a")
+    await site.ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy()), "a")
+    await site.write("a", "a", "bc", key=b"k")
+    await site.ns.compact("a", force=True)
+    await site.bk.delete_ledger(1)  # bookies collect the replaced ledgers in any order
+    await asyncio.sleep(GC_SECONDS)
+    assert (await site.recover())["a"].gaps == ()
+    assert await site.read("a") == "c"

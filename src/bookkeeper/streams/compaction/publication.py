@@ -9,6 +9,7 @@ gone, and removing its tombstones later brings no deleted key back.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -31,6 +32,9 @@ from .ledgers import Leftovers
 
 UNPUBLISHED = -1
 """The time of a segment's first compaction until it is published."""
+
+MAX_EMPTIED_RUNS = 1000
+"""The most runs of emptied segments in one label. Earlier labels have the older ones."""
 
 Named = Mapping[str, list[SegmentMetadata]]
 
@@ -64,6 +68,14 @@ class Publication:
         self._expected = {each.number: each for each in planned}
         self._drafts: dict[int, SegmentMetadata] = {}
         """The unpublished ledgers by id, and the segments that they copy."""
+        self._emptied: deque[tuple[int, int]] = deque(maxlen=MAX_EMPTIED_RUNS)
+        for each in planned:
+            if each.stored_ledger_id is None:
+                self._note_emptied(each)
+
+    def _note_emptied(self, segment: SegmentMetadata) -> None:
+        adjoins = self._emptied and self._emptied[-1][1] + 1 == segment.number
+        self._emptied.append((self._emptied.pop()[0] if adjoins else segment.number, segment.last_number))
 
     async def _guard(self) -> Check:
         if (guard := await self._leftovers.guard(self._exists)) is None:
@@ -88,9 +100,11 @@ class Publication:
     async def label(self, copy: SegmentMetadata, ledger: LedgerWriter | None) -> SegmentMetadata:
         """End a complete copy's ledger with its label, and return the copy. Policies do not count the label's bytes."""
         if ledger is None:
+            self._note_emptied(copy)
             return copy
         stream = self._description.with_segments(None, _dated(copy, self._latest_ms()))
         label = Label(Kind.COPY, self._paths.namespace, [stream], [LedgerLabel.of(ledger.metadata)])
+        label = replace(label, emptied=[*self._emptied] or None)
         await ledger.append(label.as_entry(copy.last_txid, copy.records))
         return copy
 

@@ -95,7 +95,7 @@ class StreamLabel:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The contents of a label. The optional fields belong to receipts."""
+    """The contents of a label. The optional fields belong to receipts, except for the last."""
 
     kind: Kind
     namespace: str
@@ -111,6 +111,8 @@ class Label:
     """The plan of a publish that takes several transactions."""
     overwrites: bool | None = None
     """Whether the transaction truncates all earlier segments."""
+    emptied: list[tuple[int, int]] | None = None
+    """For a copy, the first and last numbers of runs of segments of which compaction keeps nothing, not even a copy."""
 
     @property
     def ledger_id(self) -> int:
@@ -124,7 +126,11 @@ class Label:
 
 
 _FORMAT = RecordFormat(
-    Label, "label", Style.SORTED, StreamMetadataError, optional=["sink", "marker", "follows", "parts", "overwrites"]
+    Label,
+    "label",
+    Style.SORTED,
+    StreamMetadataError,
+    optional=["sink", "marker", "follows", "parts", "overwrites", "emptied"],
 )
 
 

@@ -126,7 +126,7 @@ class Adoption:
             self.gaps.append((0, chain.segments[0].sequence_id - 1))
         for each in (each for each in chain.segments if each.last_number > saved or each in rewritten):
             if each.ledger_id in self._offloads or (
-                each.stored_ledger_id is not None and await chain.is_readable(each)
+                chain.was_emptied(each) if each.stored_ledger_id is None else await chain.is_readable(each)
             ):
                 self.restored.append(each)
                 continue

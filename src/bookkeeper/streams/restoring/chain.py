@@ -4,13 +4,16 @@ A label *claims* a segment number. The number of a segment that recovery found e
 wins. A label also repeats its completed predecessor, which fixes that one's end and the offsets across any gap.
 
 A compacted or merged copy may never have been published, so copies are used only if some source is gone. All of them
-are used then, because an original could hold a value whose tombstone a later copy has dropped.
+are used then, because an original could hold a value whose tombstone a later copy has dropped. For the same
+reason, the segments that their labels name as emptied are emptied again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 from typing import NamedTuple
 
 from ...errors import StreamStateError
@@ -46,6 +49,8 @@ class Chain:
         """The last entry of each ledger that may need metadata."""
         self.rivals: set[int] = set()
         """Ledgers whose numbers a writer has taken after a restore. They may hold acknowledged records."""
+        runs = {run for one in lineage.sightings for run in one.label.emptied or ()}
+        self._emptied = reduce(or_, ((2 << last) - (1 << first) for first, last in runs), 0)
         self._ledgers = ledgers
         self._now_ms = now_ms
         self._is_new = lineage.saved is None
@@ -153,6 +158,10 @@ class Chain:
             return False
         return not (await self._ledgers.get(segment.stored_ledger_id)).held
 
+    def was_emptied(self, segment: SegmentMetadata) -> bool:
+        """Return whether a copy's label says that no record of the segment survives compaction."""
+        return not ~(self._emptied >> segment.number) & (2 << segment.last_number - segment.number) - 1
+
     async def _use_copies(self) -> None:
         if all(await gather_bounded(self.is_readable, retained(self.segments), SEGMENTS_AT_ONCE)):
             return
@@ -167,7 +176,9 @@ class Chain:
                 self.ends[ledger.id] = ledger.highest
                 self.segments[parts[0] : parts[-1] + 1] = [copy]
         for at, segment in enumerate(self.segments):
-            if self._compacts and retained([segment]) and await self.is_gone(segment):
+            if segment.stored_ledger_id is None or not retained([segment]):
+                continue
+            if self.was_emptied(segment) or (self._compacts and await self.is_gone(segment)):
                 self.segments[at] = _emptied(segment, self._now_ms)
 
 

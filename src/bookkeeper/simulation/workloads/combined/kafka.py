@@ -97,7 +97,9 @@ class KafkaPrograms:
         """Produce a batch with retries, and return the response. Raises `RequestFailed`."""
         for _ in range(ATTEMPTS):
             with suppress(OSError, RequestFailed):
-                return checked(await client.produce(topic, 0, batch), TOLERATED | PRODUCER_FORGOTTEN)
+                result = await client.produce(topic, 0, batch)
+                skewed = {Code.INVALID_TIMESTAMP} if self._sim.cluster.skewed else set()  # as Kafka would respond
+                return checked(result, TOLERATED | PRODUCER_FORGOTTEN | skewed)
             if self._programs.stopped:
                 break
             client.reset()
