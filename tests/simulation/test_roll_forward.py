@@ -30,6 +30,7 @@ from bookkeeper.client.wire.results import READ
 from bookkeeper.errors import BookKeeperError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
 from bookkeeper.metadata.formats.backup import Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
@@ -534,3 +535,24 @@ async def test_an_emptied_segment_does_not_come_back_before_a_compacted_copy(sit
     await asyncio.sleep(GC_SECONDS)
     assert (await site.recover())["a"].gaps == ()
     assert await site.read("a") == "c"
+
+
+@simulated
+async def test_busy_bookies_do_not_end_an_attempt(site, monkeypatch):
+    await site.write("a", *"abcdefgh")
+    await site.restore()
+    reads = count()
+    monkeypatch.setattr(
+        type(site.runtime), "buggify", lambda _, name, *__: name == "read refused" and next(reads) % 10 == 0
+    )
+    assert (await site.admin.roll_forward()).streams[0].records == 8
+    assert next(reads) > 30
+
+
+@simulated
+async def test_the_machine_of_a_stopped_bookie_is_known_after_a_restore(site):
+    await site.cluster.stop_bookie("b1")
+    await BookieRecords(site.cluster.driver("w")).publish_machine(bookie := site.cluster.bookie_id("b1"), "m")
+    await site.back_up()
+    await site.restore()
+    assert await BookieRecords(site.cluster.driver("w")).machines([bookie]) == {bookie: MachineRecord("m")}

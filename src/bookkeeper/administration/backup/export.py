@@ -22,7 +22,7 @@ from ...errors import (
     ServiceUnavailable,
 )
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import cluster_directory
+from ...metadata.bookie_records import BookieRecords, cluster_directory
 from ...metadata.format_level import read_format_level
 from ...metadata.formats import ledger as ledger_format
 from ...metadata.formats.backup import (
@@ -84,18 +84,20 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
                 yield _ledger(stored)
     for ledger in needed.values():  # deleted during the backup
         yield ledger
-    for bookie in sorted((await driver.discovery.list_all()).value):
+    for bookie in (bookies := sorted((await driver.discovery.list_all()).value)):
         with suppress(CookieNotFound):
             yield Cookie(bookie=bookie, data=(await driver.cookies.read(bookie)).value)
     delay = None
     with suppress(NotInitialized):  # no auditor has run yet
         delay = await driver.underreplication.get_lost_bookie_recovery_delay()
+    machines = await BookieRecords(driver, directory := await cluster_directory(driver)).machines(bookies)
     yield Cluster(
         health_check=await driver.flags.health_check_enabled(),
         autorecovery=await driver.underreplication.is_enabled(),
         recovery_delay=delay,
         bookie_mapping=await _bookie_mapping(driver),
-        format_level=await read_format_level(driver.tree, await cluster_directory(driver)),
+        format_level=await read_format_level(driver.tree, directory),
+        machines={bookie: each.machine for bookie, each in machines.items() if each.machine},
         next_id=await driver.restores.next_id(),
     )
 

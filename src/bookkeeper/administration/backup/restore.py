@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 from ...client.placement.mapping import update_record
 from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists, MetadataError
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import directory_of
+from ...metadata.bookie_records import BookieRecords, directory_of
 from ...metadata.format_level import raise_format_level
 from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
 from ...metadata.identity import RESTORING
@@ -170,6 +170,9 @@ async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None
                 await repair.set_lost_bookie_recovery_delay(line.recovery_delay)
             if line.format_level:
                 await raise_format_level(driver.tree, directory_of(driver, backup.instance_id))
+            records = BookieRecords(driver, directory_of(driver, backup.instance_id))
+            for bookie, machine in line.machines.items():
+                await records.publish_machine(parse_bookie_id(bookie), machine)
             if line.bookie_mapping:
                 await update_record(driver.tree, partial(_add_missing, line.bookie_mapping))
         case End() if line.sha256 != backup.sha256:

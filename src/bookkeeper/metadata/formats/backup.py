@@ -60,6 +60,8 @@ class Cluster(_Line):
     bookie_mapping: dict[str, dict[str, Any]] = {}
     """The groups and racks of bookies. Earlier releases ignore it."""
     format_level: int = 0
+    machines: dict[str, str] = {}
+    """The machine ids of bookies, which placement needs for those that are down after a restore."""
 
 
 class Ledger(_Line):

@@ -7,14 +7,15 @@ unconfirmed entry that none of them holds. That includes every acknowledged entr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
+from typing import TypeVar
 
 from ...client.client import BookKeeper
-from ...client.reads.replicas import Copy, Replicas
+from ...client.reads.replicas import Copy, Replicas, Reply
 from ...client.wire.results import EXPLICIT_NEGATIVES, OK, READ, result_code
 from ...errors import (
     BKError,
@@ -38,7 +39,12 @@ from ..formats.label import LedgerLabel
 from ..formats.stored import StoredRecords
 from .layout import as_bits, find_ensembles, lowest
 
+T = TypeVar("T")
+
 WRITTEN_AT_ONCE = 4
+
+RETRY_PAUSES = (0.05, 0.2, 0.8)
+"""Seconds before each repetition of a request. An attempt sends thousands, so one refusal must not end it."""
 
 REREAD_SECONDS = 30.0
 """The time for which a forced attempt repeats reads that bookies fail, before it gives their entries up."""
@@ -79,6 +85,14 @@ class HeldLedgers:
             await (ledger := HeldLedger(self, ledger_id, stored)).locate()
             self._known[ledger_id] = ledger
         return self._known[ledger_id]
+
+    async def ask(self, bookie: BookieId, request: Callable[[], Awaitable[T]], failed: Callable[[T], bool]) -> T:
+        """Send a request, and repeat it a few times while it fails, unless the bookie is optional."""
+        for pause in () if bookie in self._optional else RETRY_PAUSES:
+            if not failed(result := await request()):
+                return result
+            await asyncio.sleep(pause)
+        return await request()
 
     def fail(self, bookie: BookieId, ledger_id: int) -> None:
         if bookie not in self._optional:
@@ -133,7 +147,10 @@ class HeldLedger:
 
     async def _list(self) -> None:
         bookies = self._source.bookies
-        lists = await concurrently(self._replicas.listed(each, in_limbo=True) for each in bookies)
+        lists = await concurrently(
+            self._source.ask(each, partial(self._replicas.listed, each, in_limbo=True), lambda found: found is None)
+            for each in bookies
+        )
         for bookie, listed in zip(bookies, lists, strict=True):
             if listed is None:
                 self._source.fail(bookie, self.id)
@@ -141,13 +158,18 @@ class HeldLedger:
                 self.held[bookie] = as_bits(listed) if listed.groups[-1][1] < MAX_ENTRIES else 0
         self.entries = reduce(or_, self.held.values(), 0)
 
-    async def _fence(self, bookie: BookieId, password: bytes) -> int:
+    async def _fence(self, bookie: BookieId, password: bytes) -> int | None:
         request = ReadRequest(self.id, LAST_ADD_CONFIRMED, flags=int(Flags.DO_FENCING), master_key=master_key(password))
-        try:
-            return result_code((await self._context.bookies.request(bookie, request)).status, READ)
-        except BKError as error:
+
+        async def send() -> int | None:
+            with suppress(BKError):
+                code = result_code((await self._context.bookies.request(bookie, request)).status, READ)
+                return None if Reply(code).transient else code
+            return None
+
+        if (code := await self._source.ask(bookie, send, lambda found: found is None)) is None:
             self._source.fail(bookie, self.id)
-            return error.code
+        return code
 
     @property
     def closed(self) -> bool:
@@ -166,7 +188,7 @@ class HeldLedger:
             return self._last_read[1]
         failed, unreadable = [], []
         for bookie in (each for each, bits in self.held.items() if bits >> entry_id & 1):
-            reply = await self._replicas.one(bookie, entry_id)
+            reply = await self._source.ask(bookie, partial(self._replicas.one, bookie, entry_id), lambda r: r.transient)
             if reply.ok and (copy := self._verified(entry_id, reply.body)):
                 self._lengths[entry_id], self._confirmed = copy.length, max(self._confirmed, copy.last_confirmed)
                 self._last_read = (entry_id, copy) if len(copy.payload) < 100 else None  # as a final control entry is
@@ -217,6 +239,7 @@ class HeldLedger:
             metadata = label.metadata(await self._password())
         if end not in self._lengths:
             await self.read(end)
+        await self._context.placement.machines.locate([*metadata.ensemble_at(0), *self.held])
         first, machine_of = metadata.ensemble_at(0), self._context.placement.machines.of
         ensembles, incomplete = find_ensembles(self.held, first, metadata.write_quorum, end + 1, machine_of)
         length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
