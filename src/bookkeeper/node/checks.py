@@ -125,8 +125,9 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     ports = itertools.count(plan.config.bookiePort)
     known = list(itertools.takewhile(members.__contains__, (f"{address}:{port}" for port in ports)))
     if taken := [bookie for bookie in known if bookie in running]:
+        option = "join file" if plan.options.is_joined else "--address"
         raise (StartError if plan.options.refill else KnownBookiesError)(
-            f"{taken[0]} is running already: pass this machine's own --address. If that bookie ran here and was "
+            f"{taken[0]} is running already: pass this machine's own {option}. If that bookie ran here and was "
             "killed, try again when its metadata session has ended"
         )
     count = f" --bookies {len(known)}" if len(known) > len(plan.bookies) else ""

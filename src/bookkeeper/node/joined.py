@@ -122,7 +122,7 @@ class _JoinedSupervisor(NodeSupervisor):
     async def before_start(self) -> None:
         await self._until(lambda: self._keeper.view is not None and self._state is not None)
         await super().before_start()
-        self._keeper.is_admitted = True
+        self._keeper.is_admitted = self._node.member.storage.is_bound = True
         self._keeper.hurry()
 
     async def check_is_new(self) -> None:

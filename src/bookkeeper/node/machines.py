@@ -14,7 +14,14 @@ from ..administration.admin import Admin, connect_admin
 from ..administration.bookies import BookieState
 from ..administration.progress import Progress, ProgressCallback
 from ..config import ServerConfiguration
-from ..errors import IllegalOpError, MetadataError, NotFoundError, UnsafeOperationError
+from ..errors import (
+    BookieNotFoundError,
+    IllegalOpError,
+    MetadataError,
+    MetadataUnavailableError,
+    NotFoundError,
+    UnsafeOperationError,
+)
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import BookieId
@@ -24,7 +31,7 @@ from .join_file import JoinFile
 
 POLL_SECONDS = 1.0
 ELECTION_ATTEMPTS = 5
-DRAIN_ATTEMPTS = 3
+RETIRE_ATTEMPTS = 6
 
 PATIENCE_SECONDS = 900.0
 """How long retiring waits for one step of the nodes."""
@@ -126,19 +133,31 @@ class Machines:
                 self._check_votes(view, host)
                 await _check_data(admin, view, host, bookies)
                 await self._set_state(host, RETIRING)
-                async for _ in self._waiting(f"a spare to replace the etcd member on {host}", progress):
-                    if (view := await self.view()).member_on(host) is None:
-                        break
-                    self._require_retiring(view, host)
-                    self._check_votes(view, host, "It stays read-only until you repeat this or invite it again")
-                await self._empty(admin, host, bookies, rate, progress)
-                self._require_retiring(await self.view(), host)
-                await self._set_state(host, RETIRED)
-            async for _ in self._waiting(f"the node on {host} to stop", progress):
-                if not bookies & await _running(admin):
-                    break
-            for bookie in sorted(bookies):
-                await self._decommission(admin, bookie, progress, delete_cookie=True)
+            for attempt in range(1, RETIRE_ATTEMPTS + 1):
+                try:
+                    await self._take_out(admin, host, bookies, rate, progress)
+                    return
+                except (MetadataUnavailableError, BookieNotFoundError, UnsafeOperationError):
+                    if attempt == RETIRE_ATTEMPTS:  # otherwise etcd has paused, or a bookie has returned or failed
+                        raise
+                    await asyncio.sleep(attempt * POLL_SECONDS)
+
+    async def _take_out(
+        self, admin: Admin, host: str, bookies: set[BookieId], rate: int, progress: ProgressCallback
+    ) -> None:
+        async for _ in self._waiting(f"a spare to replace the etcd member on {host}", progress):
+            self._require_retiring(view := await self.view(), host)
+            if view.member_on(host) is None:
+                break
+        if view.states[host] != RETIRED:
+            await self._empty(admin, host, bookies, rate, progress)
+            self._require_retiring(await self.view(), host)
+            await self._set_state(host, RETIRED)
+        async for _ in self._waiting(f"the node on {host} to stop", progress):
+            if not bookies & await _running(admin):
+                break
+        for bookie in sorted(bookies):
+            await self._decommission(admin, bookie, progress, delete_cookie=True)
 
     async def _bookies_of(self, admin: Admin, view: View, host: str) -> set[BookieId]:
         bookies = {each for each in await admin.bookies.ids() if _host_of(each) == host}
@@ -161,12 +180,12 @@ class Machines:
         if host not in view.leaving:
             raise IllegalOpError(f"{host} was invited again meanwhile, so it stays")
 
-    def _check_votes(self, view: View, host: str, outcome: str = "Nothing was changed") -> None:
+    def _check_votes(self, view: View, host: str) -> None:
         others = view.willing - view.leaving - {host}
         if any(each.host == host for each in view.voters) and len(others) < VOTERS:
             raise UnsafeOperationError(
                 f"etcd needs {VOTERS} voters, but without {host}, the running machines are "
-                f"{', '.join(sorted(others)) or 'none'}: first start or invite another. {outcome}"
+                f"{', '.join(sorted(others)) or 'none'}: first start or invite another. Nothing was changed"
             )
 
     async def _empty(
@@ -183,14 +202,13 @@ class Machines:
                 break
         for bookie in sorted(bookies - draining):
             await self._decommission(admin, bookie, progress, delete_cookie=False)
-        for attempt in range(1, DRAIN_ATTEMPTS + 1) if draining else ():
-            result = await admin.rebalancing.run(drain=draining, rate=rate, progress=_without_notes(progress))
-            if result.done:
-                return
-            if attempt == DRAIN_ATTEMPTS:
-                left = {each.ledger_id: each.reason for each in result.remaining.blocked} | dict(result.failed)
-                reasons = "; ".join(f"ledger {ledger}: {reason}" for ledger, reason in [*left.items()][:5])
-                raise UnsafeOperationError(f"{host} still has data, and stays read-only ({reasons}): run this again")
+        if not draining:
+            return
+        result = await admin.rebalancing.run(drain=draining, rate=rate, progress=_without_notes(progress))
+        if not result.done:
+            left = {each.ledger_id: each.reason for each in result.remaining.blocked} | dict(result.failed)
+            reasons = "; ".join(f"ledger {ledger}: {reason}" for ledger, reason in [*left.items()][:5])
+            raise UnsafeOperationError(f"{host} still has data, and stays read-only ({reasons}): run this again")
 
     async def _decommission(
         self, admin: Admin, bookie: BookieId, progress: ProgressCallback, *, delete_cookie: bool

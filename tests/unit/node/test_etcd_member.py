@@ -119,6 +119,16 @@ async def test_a_member_that_has_run_never_starts_without_its_data(member, recor
     assert (member.id, member.is_running) == (0, False)
 
 
+async def test_a_node_that_only_waits_leaves_its_directory_to_another_join_file(runtime, member, tmp_path):
+    directory, other = NodeDirectory(runtime.files, tmp_path), replace(JOIN, host="b")
+    await member.follow(registry.View("b", 1, [], {}, {}), may_join=False)
+    assert storage.MemberStorage(runtime.files, directory, other).record.host == "b"
+    member.storage.is_bound = True
+    member.storage.save(member.storage.record)
+    with pytest.raises(ConfigurationError, match="belongs to a, not b"):
+        storage.MemberStorage(runtime.files, directory, other)
+
+
 def test_a_full_disk_releases_space_for_etcd_but_not_for_bookies(runtime, member, tmp_path):
     member.keep_reserve()
     runtime.files.fill(tmp_path)

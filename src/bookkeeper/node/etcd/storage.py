@@ -57,8 +57,11 @@ class MemberStorage:
         self.former = self.path / "former"
         self._file = str(directory.machine_record)
         self.record = MachineRecord(join.cluster, join.host, hosts=join.hosts)
-        if files.exists(self._file):
-            self.record = RECORD.decode(files.read_bytes(self._file), self._file)
+        self._stored: MachineRecord | None = None
+        self.is_bound = files.exists(self._file)
+        """Whether the record is written. A start with another machine's join file must not claim an empty directory."""
+        if self.is_bound:
+            self.record = self._stored = RECORD.decode(files.read_bytes(self._file), self._file)
         if (self.record.cluster, self.record.host) != (join.cluster, join.host):
             other = "another cluster" if self.record.cluster != join.cluster else f"{self.record.host}, not {join.host}"
             raise ConfigurationError(f"{directory.path} belongs to {other}: correct --join or --dir")
@@ -86,10 +89,12 @@ class MemberStorage:
         return self._files.exists(log) and any(name.endswith(".wal") for name in self._files.listdir(log))
 
     def save(self, record: MachineRecord) -> None:
-        if record != self.record:
+        self.is_bound |= bool(record.member)
+        if self.is_bound and record != self._stored:
             self._files.write_atomically(self._file, RECORD.encode(record))
             self._files.fsync_dir(str(self.path.parent))
-            self.record = record
+            self._stored = record
+        self.record = record
 
     def sync_directories(self, member: int) -> None:
         """Make a new member's directories durable, without relying on etcd for that."""
