@@ -166,6 +166,27 @@ def test_a_node_starts_and_recovers_from_crashes_and_reboots(site):
     assert list(host.root.glob("var/lib/bookkeeper/backups/*"))
 
 
+def test_a_node_with_a_join_file_runs_etcd_as_the_service_user_and_survives_reboots():
+    variables = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheels()), "BOOKKEEPER_COMPILED": "0"}
+    with machine() as host:
+        host.environ |= variables
+        host.outside.run(f"ip address add {ADDRESS}/32 dev lo")
+        install = block("cluster.md", "useradd", {"apt-get install": ": the sandbox has"})
+        host.run(f"cd /source\n{install}", seconds=1200)
+        shell = f"cd /root\n{install[install.index('export PATH') :]}"
+        host.run(shell + block("cluster.md", "cluster create", {"host1 host2 host3": ADDRESS}))
+        host.run(shell + block("cluster.md", "OPTIONS=", {"host1": ADDRESS}))
+        host.run(shell + "pgrep --uid bookkeeper --exact etcd; bookkeeper profile create shop --kafka --read orders")
+        for stop in host.shut_down, host.kill:
+            stop()
+            host.boot()
+            host.wait("systemctl is-active bookkeeper-node")
+        host.run(shell + "systemctl stop bookkeeper-node; bookkeeper cluster recover --force")
+        host.run("systemctl start bookkeeper-node")
+        assert "leader" in host.run(shell + "bookkeeper cluster status")
+        assert "shop" in host.run(shell + "bookkeeper user list")
+
+
 def test_separate_services_start_and_recover_from_crashes_and_reboots(site):
     host, units = site.host, SERVICES
     bookie, maintenance, broker = (site.step(f"enable --now {unit}\n") for unit in units)

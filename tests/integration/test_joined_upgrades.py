@@ -1,19 +1,27 @@
-"""Existing nodes move to join files."""
+"""Existing nodes move to join files, and nodes change their etcd program."""
 
 import asyncio
+import json
+import os
 import subprocess
+from collections import Counter
+from pathlib import Path
 
 import pytest
 
+from bookkeeper.node.etcd.program import Program, dotted
 from tests.chaos.process import REPOSITORY
 from tests.support.etcd import Etcd
 from tests.support.joined import COMMAND, joined_cluster
+from tests.support.programs import unavailable
 
-from .test_joined_nodes import append, healthy, resume_gc
+from .test_instances import children
+from .test_joined_nodes import append, healthy, read, refusal, resume_gc
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 RELEASE = "54a07ed4"
+CONDA_ETCD = REPOSITORY / "build/etcd/bin"
 
 
 @pytest.fixture
@@ -81,3 +89,45 @@ async def test_a_lone_node_of_the_last_release_moves(tmp_path, released):
             await cluster.run("shell", "cookie_delete", old, "--conf", lone.conf)
         await cluster.run("metadata", "backup", "move.backup", "--conf", lone.conf)
         await move_and_verify(cluster, rebalance=True)
+
+
+def cpu_seconds(pid):
+    """Return the CPU time of a process and its descendants, by command."""
+    name, _, fields = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
+    own = Counter({name: sum(map(int, fields.split()[11:15])) / os.sysconf("SC_CLK_TCK")})
+    return sum(map(cpu_seconds, children(pid)), own)
+
+
+async def print_idle_cpu(cluster, seconds=60):
+    before = {machine: cpu_seconds(machine.process.pid) for machine in cluster.machines}
+    await asyncio.sleep(seconds)
+    for machine, earlier in before.items():
+        used = cpu_seconds(machine.process.pid) - earlier
+        print(f"idle {machine.host}: {used.total() / seconds:.1%} of a core, etcd alone {used['etcd'] / seconds:.1%}")
+
+
+async def test_the_etcd_of_conda_forge_forms_a_cluster_and_replaces_debians(tmp_path, monkeypatch):
+    if not CONDA_ETCD.exists():
+        unavailable(f"run `micromamba create -p {CONDA_ETCD.parent} -c conda-forge etcd`")
+    paths = os.environ["PATH"], f"{CONDA_ETCD}:{os.environ['PATH']}"
+    (older, older_path), (newer, newer_path) = sorted((Program.find({"PATH": path}).version, path) for path in paths)
+    for name, path, following in ("newer", newer_path, None), ("older", older_path, newer_path):
+        if following is None and path == paths[0]:
+            continue  # the other tests form clusters with Debian's
+        monkeypatch.setenv("PATH", path)
+        (root := tmp_path / name).mkdir()
+        async with joined_cluster(root, 3, "--broker") as cluster:
+            await append(cluster, cluster.machines[0], "one\n")
+            for machine in cluster.machines if following else ():
+                await machine.stop()
+                if newer[1] > older[1] + 1:
+                    assert "cannot skip a minor release" in await refusal(machine, PATH=following)
+                    machine.start()
+                else:
+                    machine.start(PATH=following)
+                await cluster.await_voters(*cluster.machines)
+            await asyncio.gather(*(machine.ready() for machine in cluster.machines))
+            rows = json.loads((await cluster.command("status", "--json")).stdout)
+            assert {row["etcd"] for row in rows} == {dotted(older if following and newer[1] > older[1] + 1 else newer)}
+            assert await read(cluster, cluster.machines[0]) == "one\n"
+            await print_idle_cpu(cluster)
