@@ -4,8 +4,6 @@ import asyncio
 import json
 import os
 import subprocess
-from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +13,6 @@ from tests.support.etcd import Etcd
 from tests.support.joined import COMMAND, joined_cluster
 from tests.support.programs import unavailable
 
-from .test_instances import children
 from .test_joined_nodes import append, healthy, read, refusal, resume_gc
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -91,21 +88,6 @@ async def test_a_lone_node_of_the_last_release_moves(tmp_path, released):
         await move_and_verify(cluster, rebalance=True)
 
 
-def cpu_seconds(pid):
-    """Return the CPU time of a process and its descendants, by command."""
-    name, _, fields = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
-    own = Counter({name: sum(map(int, fields.split()[11:15])) / os.sysconf("SC_CLK_TCK")})
-    return sum(map(cpu_seconds, children(pid)), own)
-
-
-async def print_idle_cpu(cluster, seconds=60):
-    before = {machine: cpu_seconds(machine.process.pid) for machine in cluster.machines}
-    await asyncio.sleep(seconds)
-    for machine, earlier in before.items():
-        used = cpu_seconds(machine.process.pid) - earlier
-        print(f"idle {machine.host}: {used.total() / seconds:.1%} of a core, etcd alone {used['etcd'] / seconds:.1%}")
-
-
 async def test_the_etcd_of_conda_forge_forms_a_cluster_and_replaces_debians(tmp_path, monkeypatch):
     if not CONDA_ETCD.exists():
         unavailable(f"run `micromamba create -p {CONDA_ETCD.parent} -c conda-forge etcd`")
@@ -130,4 +112,3 @@ async def test_the_etcd_of_conda_forge_forms_a_cluster_and_replaces_debians(tmp_
             rows = json.loads((await cluster.command("status", "--json")).stdout)
             assert {row["etcd"] for row in rows} == {dotted(older if following and newer[1] > older[1] + 1 else newer)}
             assert await read(cluster, cluster.machines[0]) == "one\n"
-            await print_idle_cpu(cluster)

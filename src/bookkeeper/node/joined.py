@@ -50,7 +50,10 @@ class JoinedNode:
         self._runtime = runtime
         join = self.join = JoinFile.read(path)
         if options.init or options.settings.get("metadataServiceUri") or options.settings.get("zkServers"):
-            raise ConfigurationError("--join names the cluster: remove --init, --uri, metadataServiceUri and zkServers")
+            raise ConfigurationError(
+                "--join names the cluster: remove --init, --uri, metadataServiceUri and zkServers, also from the file "
+                "that --conf or BOOKIE_CONF names"
+            )
         if (options.settings.get("advertisedAddress") or join.host) != join.host:
             raise ConfigurationError(f"{path} is for {join.host}: remove --address, or use this machine's join file")
         storage = MemberStorage(runtime.files, directory, join)

@@ -211,7 +211,7 @@ async def test_garbage_collection_resumes_only_at_the_risks_that_were_accepted(c
         (lambda admin, file: admin.backup(file, namespaces=["streams"]), InvalidArgumentError, "streams"),
         (lambda admin, file: admin.backup(file, namespaces=["/none"]), BackupError, "no stream namespace"),
         (lambda admin, file: admin.backup(file / "below"), BackupError, "does not exist"),
-        (lambda admin, file: admin.backup(file.parent), BackupError, "choose another file name"),
+        (lambda admin, file: admin.backup(file.parent), BackupError, "is a directory; name a file"),
         (lambda admin, file: admin.plan_restore(file), BackupError, "cannot read"),
         (lambda admin, file: admin.restore(file), InvalidArgumentError, "from plan_restore"),
         (lambda admin, _: admin.resume_gc(None), InvalidArgumentError, "from plan_resume_gc"),

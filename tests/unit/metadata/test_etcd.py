@@ -406,7 +406,9 @@ async def test_tls_and_client_certificates(tmp_path):
         assert await anext(watch) is None
         await driver.tree.create("/a", bytes(1_000_000))
         assert (await anext(watch)).data == bytes(1_000_000)
-        assert await driver.check_members() == Members(voters=1)
+        found = await driver.check_members()
+        assert found == Members(voters=1, plaintext_peers=found.plaintext_peers, expiries=found.expiries)
+        assert (len(found.plaintext_peers), len(found.expiries)) == (1, 1)
         assert [(each.size > 0, each.quota_known) for each in await driver.check_space()] == [(True, True)]
         assert (await driver.estimate_usage()).complete
         for settings, message in (

@@ -60,7 +60,8 @@ def lost_bookies(snapshot: Snapshot) -> Finding | None:
         Severity.WARNING,
         f"bookies down: {listed(snapshot.down)}" + (f"; no ledger needs {listed(empty)}" if empty else ""),
         "restart them, unless their log says that they wait for a disk. If a disk is lost, follow 'Replace a "
-        "disk' in docs/failures.md (a node needs --refill). With a spare machine, you can instead "
+        "disk' in docs/failures.md (a node needs --refill; with a join file, follow docs/cluster.md). "
+        "With a spare machine, you can instead "
         f"remove a permanently lost bookie with {removal}",
     )
 

@@ -59,12 +59,17 @@ class Former:
     async def create(self, hosts: Sequence[str], etcd_port: int, out: Path, backup: Path | None) -> list[Path]:
         """Form a cluster on the first of `hosts`, and return the join files that were written to `out`."""
         directory = self._directory
-        with self._locked():
+
+        def refuse_member() -> None:
             if directory.machine_record.exists():
                 raise UnsafeOperationError(
                     f"{directory.path} belongs to a cluster already: start its node, and get further join files from "
                     "`bookkeeper cluster invite`"
                 )
+
+        refuse_member()  # first, so that nobody stops a running node for the lock
+        with self._locked():
+            refuse_member()
             record = directory.read_record()
             if backup is None and (record or directory.has_backups()):
                 raise UnsafeOperationError(f"{directory.path} has a node's data: pass --restore with a new backup")

@@ -156,7 +156,8 @@ class Planner:
             return Change(Action.REMOVE, learner.host, learner.id, "it has not caught up; check its log and its ports")
         self._proven_at[learner.host] = now
         if is_second and len(self._proven_at) < 2:
-            return Change(Action.REMOVE, learner.host, learner.id, "it has caught up, and returns after a second has")
+            reason = "it has caught up, and rejoins once a third machine has too; etcd admits one learner at a time"
+            return Change(Action.REMOVE, learner.host, learner.id, reason)
         return Change(Action.PROMOTE, learner.host, learner.id, "it has caught up")
 
     def _failures(self, host: str) -> int:

@@ -92,6 +92,7 @@ class Program:
             f"--initial-cluster={','.join(f'{NAME_PREFIX}{host}={join.peer_url(host)}' for host in peers)}",
             "--auto-compaction-retention=5m",
             "--snapshot-count=10000",
+            "--heartbeat-interval=200",  # the longest that the default election timeout allows; it saves idle CPU time
             "--pre-vote=true",  # a member that returns from a partition does not depose the leader
             "--strict-reconfig-check=false",  # it refuses a learner while a voter is down; `membership` checks instead
             "--enable-grpc-gateway=false",

@@ -67,7 +67,6 @@ class RollForwardReport:
         lines.append(
             "not restored: deletions, truncations, new topics and streams without records, and changes of settings, "
             "ACLs, users and subscribers since the backup"
-            ", and new topics and streams without records"
         )
         return "\n".join(lines)
 
