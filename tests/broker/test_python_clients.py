@@ -178,7 +178,7 @@ def test_librdkafka_repeats_no_record_if_a_writer_fails_between_its_batches(serv
     """Of three batches in flight, the failed writer has stored only the first, and the third meets its successor."""
     append, timed_out, in_doubt = Appender.append, KafkaError(Code.REQUEST_TIMED_OUT), []
 
-    def fail_twice(self, batch, done):
+    def fail_twice(self, batch, done, _serial=0):
         if batch.sequence == 1:
             append(self, batch, lambda _: None)
         if batch.sequence in (1, 2):

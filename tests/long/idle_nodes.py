@@ -7,7 +7,8 @@ from pathlib import Path
 from tests.integration.test_instances import children
 from tests.support.joined import joined_cluster
 
-SETTLE_SECONDS, SECONDS = 25, 40
+SETTLE_SECONDS, SECONDS = 180, 120
+"""A new node takes its first backup, and polls more often, in its first minutes."""
 
 
 def cpu_seconds(node):

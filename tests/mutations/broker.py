@@ -31,8 +31,8 @@ def producer_state_is_deleted_with_its_ledger(monkeypatch):
 
 @mutation(BROKER)
 def batches_are_acknowledged_when_queued(monkeypatch):
-    def at_once(self, batch, done, append=appender.Appender.append):
-        append(self, batch, lambda outcome: None)
+    def at_once(self, batch, done, serial=0, append=appender.Appender.append):
+        append(self, batch, lambda outcome: None, serial)
         done(-1)
 
     monkeypatch.setattr(appender.Appender, "append", at_once)

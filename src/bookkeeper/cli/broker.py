@@ -78,7 +78,9 @@ def broker(
     where.run(serve, create=True)
 
 
-def _settings(path: Path | None, overrides: list[str], port: int | None, certs_dir: str | None) -> BrokerConfiguration:
+def _settings(
+    path: Path | None, overrides: list[str], port: int | None, certs_dir: str | None = None
+) -> BrokerConfiguration:
     from ..broker import BrokerConfiguration
 
     values = Properties(os.environ).parse(read_text(path), path).values() if path else {}
