@@ -16,6 +16,7 @@ from bookkeeper.runtime.ports import free_port
 COMMANDS = {path: command for path, command in all_commands().items() if not hasattr(command, "commands")}
 NO_SETTINGS = {"version", "metadata verify", "localbookie", "demo", "demo-heal", "spark demo", "spark demo-pipeline"}
 """These use no cluster, or create their own."""
+NO_SETTINGS |= {path for path in COMMANDS if path.startswith(("cluster ", "profile "))}  # a join file connects these
 FILES_ONLY = {
     f"shell {verb}"
     for verb in (
