@@ -73,7 +73,9 @@ def initialise(
         return current._replace(resumable=claimed)
     if claimed is not None and claimed == current.resumable and current.state is State.EMPTY:
         return current
-    producer_id, epoch = (new_id, 0) if needs_producer_id(current) else (current.producer_id, current.epoch + 1)
+    is_unused = claimed not in (None, (current.producer_id, current.epoch))  # fencing has raised it for this producer
+    epoch = current.epoch if is_unused else current.epoch + 1
+    producer_id, epoch = (new_id, 0) if needs_producer_id(current) else (current.producer_id, epoch)
     fresh = Transaction(producer.name, producer_id, epoch, timeout_ms, now_ms, resumable=claimed)
     return fresh._replace(serial=current.serial, last_aborted=current.last_aborted)
 
