@@ -129,7 +129,8 @@ class Repairer:
                 pauses.reset()
             if self._queue:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._has_new.wait(), pauses.next())
+                    async with asyncio.timeout(pauses.next()):
+                        await self._has_new.wait()
                     pauses.reset()  # a new entry does not inherit the pause of deferred ones
 
     async def _round(self) -> None:

@@ -233,7 +233,8 @@ class GarbageCollector:
             if self._pressure >= Pressure.URGENT:
                 pause = min(pause, urgent_pause)
             with contextlib.suppress(TimeoutError):  # the usual case: the interval has passed
-                await asyncio.wait_for(self._wanted.wait(), pause)
+                async with asyncio.timeout(pause):
+                    await self._wanted.wait()
             self._wanted.clear()
             self._most_headroom = self._headroom
             began, before = self._runtime.now(), self._progress()
