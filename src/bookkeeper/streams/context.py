@@ -63,9 +63,9 @@ class NamespaceContext:
         found = None if self.federation is None else await self.federation.home(name)
         return found or self.logs
 
-    def new_lock(self, directory: str) -> LogLock:
-        """Return a lock that is not yet acquired, and that will name this client as its owner."""
-        return LogLock(self.tree, self.runtime, directory, self._client_id)
+    def new_lock(self, directory: str, role: str = "") -> LogLock:
+        """Return a lock that is not yet acquired, and that will name this client as its owner, followed by `role`."""
+        return LogLock(self.tree, self.runtime, directory, self._client_id + role)
 
     async def writer_of(self, name: str) -> str | None:
         """Return the client id that holds a stream's write lock, or None. The stream may be missing or half renamed."""

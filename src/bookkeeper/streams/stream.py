@@ -101,12 +101,12 @@ class Stream:
         """Return the client id of the write lock's holder, or None."""
         return await self.context.new_lock(self.paths.lock).owner()
 
-    async def lock(self, timeout: float | None) -> LogLock:
+    async def lock(self, timeout: float | None, role: str = "") -> LogLock:
         """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
         self.context.check_writable()
         await self.context.gate.enter()
         await self.segments.check_identity()  # queueing for a successor's lock would disturb its writer
-        lock = self.context.new_lock(self.paths.lock)
+        lock = self.context.new_lock(self.paths.lock, role)
         await lock.acquire(timeout)
         return lock
 

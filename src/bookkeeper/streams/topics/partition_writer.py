@@ -29,6 +29,9 @@ VISIBILITY_SECONDS = 0.05
 
 CLOSE_SECONDS = 10.0
 
+BROKER_ROLE = "/broker"
+"""Ends the name under which a broker holds a partition's lock. No other owner can add to a transaction."""
+
 UNBOUNDED = 1 << 60
 """The queue limit of a group log. The real bound is that each connection has at most one change in flight."""
 
@@ -88,7 +91,7 @@ class PartitionWriter(_OwnedLog):
     async def open(cls, stream: Stream, confirm: Callable[[], Awaitable[None]], transactional: bool = False) -> Self:
         """Lock and recover a partition. `confirm` is awaited in between, and can refuse by raising."""
         try:
-            lock = await stream.lock(LOCK_SECONDS)
+            lock = await stream.lock(LOCK_SECONDS, BROKER_ROLE)
         except NotOwnerError as error:
             raise NotOwnerError(f"stream {stream.name} is locked by {error.owner or 'another writer'}") from None
         try:

@@ -15,6 +15,7 @@ from ...names.windows import NEWEST
 from ...operations import Streams
 from ...stream import Stream
 from ..catalog import Topics
+from ..partition_writer import BROKER_ROLE
 
 MAX_ATTEMPTS = 100
 RANGES_AT_ONCE = 100_000
@@ -130,8 +131,11 @@ async def hide_records(stream: Stream, key: TransactionKey, since: int = 0, last
 
 async def hide_unattended(stream: Stream, key: TransactionKey, lock_seconds: float) -> Span:
     """Like `hide_records`, for a caller without a writer. It first fences any broker that may have admitted a batch.
-    An open segment of another kind of writer proves that there is none."""
-    newest = (await stream.segments.listed(NEWEST))[-1:]
-    if not any(not each.completed and not each.status & PRODUCER_STATE for each in newest):
+
+    Such a broker either holds the lock or has left a segment open, because a segment starts only under the lock. A
+    broker that gets the lock later reads the notice again.
+    """
+    owner, newest = await stream.owner() or "", await stream.segments.listed(NEWEST)
+    if owner.endswith(BROKER_ROLE) or any(not each.completed and each.status & PRODUCER_STATE for each in newest):
         await stream.recover(lock_seconds)
     return await hide_records(stream, key)
