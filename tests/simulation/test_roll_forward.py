@@ -392,6 +392,20 @@ async def test_a_start_that_was_deleted_since_the_backup_stops_no_reader(site):
     assert [each[0] for each in await site.records("a")] == [3]
 
 
+@pytest.mark.parametrize("later", [2, 25])
+@simulated
+async def test_a_first_segment_that_was_open_in_the_backup_and_is_gone_stops_no_reader(site, later):
+    async with site.ns.open_writer("a", create=True) as writer:
+        await writer.append(b"x")
+        await site.back_up()
+    await site.write("a", "y", "z", *["k"] * later)
+    await site.ns.truncate("a", Position(4, 0, 0), delete=True)
+    await asyncio.sleep(GC_SECONDS)
+    await site.restore()
+    await site.write("a", "e")
+    assert await site.read("a") == "k" * later + "e"
+
+
 @simulated
 async def test_nothing_expires_or_is_compacted_until_the_operator_resumes(site):
     expiring = StreamPolicy(RetentionPolicy(RetentionMode.AUTO, 5.0), codec=Codec.KV1)

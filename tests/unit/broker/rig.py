@@ -107,14 +107,14 @@ def batch_of(*values, producer=(-1, -1, -1)):
     return encode_batch([each if isinstance(each, KafkaRecord) else KafkaRecord(each) for each in values], producer)
 
 
-def simulated(brokers=1, bookies=3, seconds=600, seed=1, old_formats=False, **settings):
+def simulated(brokers=1, bookies=3, seconds=600, seed=1, old_formats=False, bookie_settings=None, **settings):
     """Run an async test with a `Rig` as its first argument. Settings have underscores for dots."""
 
     def decorate(test):
         @functools.wraps(test)
         def run(**fixtures):
             sim = Simulation(seed)
-            sim.create_cluster(bookies, {"flushInterval": 60_000}, checked=False)
+            sim.create_cluster(bookies, {"flushInterval": 60_000} | (bookie_settings or {}), checked=False)
             sim.time_limit = seconds
 
             def on_log(record):

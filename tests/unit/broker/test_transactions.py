@@ -185,6 +185,17 @@ async def test_an_abandoned_transaction_ends(k, broker, by_command):
 
 
 @simulated()
+async def test_a_writer_that_has_written_nothing_delays_no_abort(k):
+    await k.create()
+    await send(p := await producer(k), "x")
+    async with k.ns.open_writer("t/0") as writer:
+        await end(p, False)
+        assert await k.ns.transactions.list() == []
+        await writer.append(b"a")
+    assert await read(k) == "a"
+
+
+@simulated()
 async def test_an_abort_needs_neither_the_partitions_lock_nor_a_deleted_topic(k):
     await k.create()
     await k.create("gone")
@@ -290,6 +301,23 @@ async def test_the_state_shrinks_again(k, monkeypatch):
     assert await p.add("t", 0) is Code.INVALID_PRODUCER_ID_MAPPING
     await k.ns.topics.delete("t")
     assert stored_bytes(k, "/aborted") == 0
+
+
+@simulated(log_cleaner_backoff_ms=1000)
+async def test_compaction_frees_the_index_once_the_replaced_ledgers_are_gone(k, monkeypatch):
+    monkeypatch.setattr(index, "PAGE_RECORDS", 4)
+    await k.create(cleanup_policy="compact", segment_ms=3000, min_cleanable_dirty_ratio=0, file_delete_delay_ms=60_000)
+    p = await producer(k)
+    for _ in range(20):
+        await send(p, "xyz")
+        await end(p, False)
+    await send(p, "a")
+    await end(p, True)
+    full = stored_bytes(k, "/aborted/")
+    await asyncio.sleep(30)
+    assert (await fetched(k, committed=False), stored_bytes(k, "/aborted/")) == ("a", full)
+    await asyncio.sleep(60)
+    assert (await read(k), stored_bytes(k, "/aborted/") < full / 5) == ("a", True)
 
 
 @simulated()

@@ -280,6 +280,12 @@ def _is_publishing(path: str, marker: Node) -> bool:
         return False
 
 
+def shows_transactions(node: TreeNode) -> bool:
+    """Return whether a record is the notice of a Kafka transaction, or a stream's index of aborted records."""
+    notices = f"{node.namespace}/{TRANSACTIONS}/producers/"
+    return node.path.startswith(notices) or node.path.endswith(f"/{IDENTIFIER}/aborted")
+
+
 async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str) -> None:
     """Create a namespace from its backup, bound to the cluster at `uri`. May be repeated after an interruption."""
     binding, *rest = nodes

@@ -29,7 +29,7 @@ from ...streams.restoring.baseline import BASELINE_FORMAT, summarise
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines
-from .namespaces import belongs_to, read_namespace, rebound, select_namespaces, write_namespace
+from .namespaces import belongs_to, read_namespace, rebound, select_namespaces, shows_transactions, write_namespace
 
 
 async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> tuple[str | None, tuple[str, ...]]:
@@ -84,6 +84,11 @@ async def restore(
 ) -> list[str]:
     """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
     header, placeholder = read_header(file), RESTORING + backup.sha256
+    if not roll_forward and any(isinstance(each, TreeNode) and shows_transactions(each) for each in read_lines(file)):
+        raise BackupError(
+            "the cluster uses Kafka's transactions, and only rolling forward keeps their aborted records hidden; "
+            "restore without --no-roll-forward"
+        )
     found, _ = await check_target(driver, uri, backup)
     await driver.restores.set_instance_id(found, placeholder)
     await driver.restores.prepare(header.layout)

@@ -32,6 +32,7 @@ from ...streams.topics.groups import (
 )
 from ...streams.topics.partition_writer import GroupLogWriter
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
+from ...streams.topics.transactions.carried import CarriedAborts
 from ...streams.topics.transactions.coordinator import TransactionCoordinator
 from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
@@ -63,6 +64,7 @@ class Coordinator:
         self.transactions: TransactionCoordinator | None = None
         """Set while the state is loaded."""
         self._has_transactions = asyncio.Event()
+        self._aborts = CarriedAborts()
         self._shared = shared
         self._runtime = shared.runtime
         self._name = topic.stream(index)
@@ -181,6 +183,7 @@ class Coordinator:
     def append(self, change: Change) -> asyncio.Future[DLSN]:
         """Apply a group change in memory, append it to the offsets topic, and return the future of that append."""
         apply_change(self.stored, change)
+        self._aborts.apply(change)
         if "transactions" in change or "pending" in change:
             self._has_transactions.set()
         self._latest = self._queue(encode_change(change))[-1]
@@ -216,11 +219,11 @@ class Coordinator:
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
             return
-        writer = None
+        writer, self._aborts = None, CarriedAborts()
         try:
             with self._loads.request():
                 writer = await GroupLogWriter.open(namespace, self._name)
-                self.stored, size, self._first_segment, ids = await replay(namespace, self._name)
+                self.stored, size, self._first_segment, ids = await replay(namespace, self._name, self._aborts.apply)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._clock.read()
             self._writer, self._latest = writer, None
@@ -281,14 +284,16 @@ class Coordinator:
     async def _snapshot(self, writer: GroupLogWriter) -> None:
         """Compact the offsets partition: write all groups to a new segment, then truncate the earlier segments."""
         assert self.transactions is not None
-        if self.transactions.stored:
+        if self.transactions.stored or self._aborts:
             await self.transactions.start()  # after a restore, the earlier segments are needed until then
+        copies = await self._aborts.read(self._shared.namespace)
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
             return  # the writer has logged it
-        records = encode_change(snapshot_change(self.stored, self.transactions.stored.values()))
-        writes = self._queue(records)
+        snapshot = snapshot_change(self.stored, self.transactions.stored.values()) | self._aborts.in_snapshot(copies)
+        self._aborts.apply(snapshot)
+        writes = self._queue(records := encode_change(snapshot))
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
         self._first_segment = writes[0].result().segment

@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import takewhile
 
 from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
@@ -31,6 +32,7 @@ from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
+from ..formats.transactions import stamp
 from ..names.logs import LogRecords
 from ..policies.compaction import CompactionPolicy
 from ..reading.history import END, History
@@ -190,7 +192,16 @@ class Compactor:
             else:
                 await leftovers.delete(record, segments)
         self._result.deleted = (*self._result.deleted, *leftovers.deleted)
+        if leftovers.deleted and segments and segments[-1].transactional:
+            await self._prune_aborted(segments)
         return waiting
+
+    async def _prune_aborted(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Delete the index of the aborted records that no ledger has any more, not even a replaced one."""
+        leftovers = await list_leftovers(self._context.tree, self._paths)
+        oldest = min((each.time for each in leftovers if each.kind == REPLACED), default=math.inf)
+        for last in [*takewhile(lambda each: each.cleaned and each.cleaned.time_ms < oldest, retained(segments))][-1:]:
+            await self._history.decisions.index.prune(stamp(last, last.sequence_id + last.records))
 
     async def _choose(self, policy: CompactionPolicy) -> Choice:
         segments, unread = await self._history.segments(), await self._truncation.unread()

@@ -74,6 +74,9 @@ class Adoption:
             named = named if len(appended) == len(changed) else await self._list.named()
             for some in _portions(appended):
                 await self._store(some, named)
+                named = {
+                    name: each for name, each in named.items() if each[0].completed or each[0].number > some[-1].number
+                }
         await self._review(chain, changed)
         await self._truncate(chain, changed)
 
@@ -87,13 +90,19 @@ class Adoption:
             await ledger.adopt(self._labels.get(ledger_id), end)
 
     async def _store(self, segments: Sequence[SegmentMetadata], named: dict[str, list[SegmentMetadata]]) -> None:
-        """Store consecutive segments in place of those with their numbers."""
+        """Store consecutive segments in place of those with their numbers, and of any earlier open one, which no bookie
+        holds."""
         paths, first, last = self._paths, segments[0].number, segments[-1].last_number
         records = await self._stream.context.logs.load(paths.name)
         extends = all(some[-1].last_number < last for some in named.values() if some[0].completed)
-        old = {name: some for name, some in named.items() if some[-1].last_number >= first and some[0].number <= last}
+        old = {
+            name: some
+            for name, some in named.items()
+            if (some[-1].last_number >= first or not some[0].completed) and some[0].number <= last
+        }
         listed = [*flatten.from_iterable(old.values())]
-        new = [*(each for each in listed if each.number < first), *segments, *(e for e in listed if e.number > last)]
+        before = [each for each in listed if each.number < first and each.completed]
+        new = [*before, *segments, *(each for each in listed if each.number > last)]
         changes: list[Operation] = [self._guard, *(Delete(paths.segment(name)) for name in old)]
         if any(map(is_page, old)) or segments[0].survivors:
             changes += create_pages(paths, new)
@@ -144,6 +153,8 @@ class Adoption:
             if each.ledger_id not in self._offloads and not await chain.is_gone(each):
                 break
             starts.append(each.following)
+        if self._lineage.displaced and chain.segments and chain.segments[-1].transactional:
+            starts.append(chain.segments[-1].following)  # it was deleted, and its last transactions have no outcome
         overwrites = [
             one.segments[0].number for one in self._lineage.sightings if one.label.overwrites and one.segments
         ]

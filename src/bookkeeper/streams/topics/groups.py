@@ -224,7 +224,7 @@ class Replayed(NamedTuple):
     transactions: dict[str, Transaction]
 
 
-async def replay(namespace: Streams, stream: str) -> Replayed:
+async def replay(namespace: Streams, stream: str, observe: Callable[[Change], None] = lambda _: None) -> Replayed:
     """Rebuild the groups in one partition of the offsets topic. Raises `StreamMetadataError` and a reader's errors."""
     groups: dict[str, StoredGroup] = {}
     transactions: dict[str, Transaction] = {}
@@ -232,6 +232,7 @@ async def replay(namespace: Streams, stream: str) -> Replayed:
     def apply(change: Change) -> None:
         apply_change(groups, change)
         apply_transactions(transactions, change)
+        observe(change)
 
     async with namespace.open_reader(stream, tail=False, recover_abandoned=False) as reader:
         return Replayed(groups, *await read_changes(reader, stream, apply), transactions)

@@ -48,6 +48,27 @@ class _Head(NamedTuple):
 _HEAD = RecordFormat(_Head, "index of aborted records", Style.CHECKSUMMED, StreamMetadataError)
 
 
+Bitmaps = dict[int, int]
+"""The bits of some pages, by page number."""
+
+
+def bitmaps_of(ranges: Iterable[range]) -> Bitmaps:
+    pages: Bitmaps = {}
+    for each in ranges:
+        for number in range(each.start // PAGE_RECORDS, (each.stop - 1) // PAGE_RECORDS + 1):
+            base = number * PAGE_RECORDS
+            low, high = max(each.start - base, 0), min(each.stop - base, PAGE_RECORDS)
+            pages[number] = pages.get(number, 0) | (1 << high - low) - 1 << low
+    return pages
+
+
+def decode_page(data: bytes, place: str) -> int:
+    with suppress(zlib.error):
+        if data.startswith(PAGE_MAGIC):
+            return int.from_bytes(zlib.decompress(data[len(PAGE_MAGIC) :]), "little")
+    raise StreamMetadataError(f"a page of aborted records in {place} is damaged, or needs a newer release")
+
+
 class AbortedIndex:
     """The index of one stream. `check_identity` raises if the stream's name now belongs to another."""
 
@@ -97,12 +118,12 @@ class AbortedIndex:
         return pages
 
     def _bits(self, page: Node | None) -> int:
-        if page is None:
-            return 0
-        with suppress(zlib.error):
-            if page.data.startswith(PAGE_MAGIC):
-                return int.from_bytes(zlib.decompress(page.data[len(PAGE_MAGIC) :]), "little")
-        raise StreamMetadataError(f"a page of {self._path} is damaged, or needs a newer release")
+        return 0 if page is None else decode_page(page.data, self._path)
+
+    async def export(self, numbers: Sequence[int]) -> dict[int, bytes]:
+        """Return the stored form of those of the pages that exist."""
+        nodes = await self._notices.read_complete([f"{self._path}/{each}" for each in numbers])
+        return {number: node.data for number, node in zip(numbers, nodes, strict=True) if node is not None}
 
     async def _numbers(self) -> list[int]:
         listing = await self._tree.children(self._path, fresh=True)
@@ -110,13 +131,9 @@ class AbortedIndex:
 
     async def add(self, ranges: Iterable[range]) -> None:
         """Mark ranges of stamps as aborted."""
-        pages: dict[int, int] = {}
-        for each in ranges:
-            for number in range(each.start // PAGE_RECORDS, (each.stop - 1) // PAGE_RECORDS + 1):
-                base = number * PAGE_RECORDS
-                low, high = max(each.start - base, 0), min(each.stop - base, PAGE_RECORDS)
-                pages[number] = pages.get(number, 0) | (1 << high - low) - 1 << low
+        await self.merge(bitmaps_of(ranges))
 
+    async def merge(self, pages: Bitmaps) -> None:
         def with_bits(bits: int, page: Node | None) -> bytes:
             bits |= self._bits(page)
             return PAGE_MAGIC + zlib.compress(bits.to_bytes((bits.bit_length() + 7) // 8, "little"))

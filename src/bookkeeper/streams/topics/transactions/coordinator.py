@@ -27,7 +27,8 @@ from ..groups import Change, apply_transactions
 from ..partition_writer import GroupLogWriter
 from . import rules
 from .aborts import NOTHING, Aborts, Span, stream_of
-from .restoring import complete_notices, hidden_row
+from .carried import hidden_row
+from .restoring import complete_notices
 from .rules import Activity, Producer, Reason, Refused
 
 log = logging.getLogger(__name__)

@@ -7,9 +7,7 @@ is done, so any process can do it without their locks.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate, pairwise
 
 from ....errors import RecordChanged, RecordExists
 from ....metadata.tree import Check, Create
@@ -18,21 +16,18 @@ from ...formats.segment import Truncation
 from ...formats.transactions import Participant, Transaction
 from ...operations import Streams
 from ...stream import Stream
+from ...transactions.index import Bitmaps
 from ...transactions.notices import COMPLETE, NOTICE
 from ..catalog import Topics
 from ..groups import Change, apply_transactions, read_changes
 from ..topic import OFFSETS_TOPIC
 from .aborts import Aborts, stream_of
+from .carried import aborted_in
 
 BACKUP_MS = 3_600_000
 BACKUP_SEGMENTS = 32
-"""A backup may copy an index first, and a log after its next snapshots. So this much of the truncated log is read."""
-
-
-def hidden_row(partition: Participant, stamps: Sequence[range]) -> list[object]:
-    """Encode aborted ranges for a coordinator's log, as the differences between their bounds."""
-    bounds = [0, *(at for each in stamps for at in (each.start, each.stop))]
-    return [*partition, [high - low for low, high in pairwise(bounds)]]
+"""A backup may copy a partition first, and a log after a snapshot that omits the partition's oldest records. So this
+much of the truncated log is read."""
 
 
 async def complete_notices(namespace: Streams) -> None:
@@ -42,15 +37,15 @@ async def complete_notices(namespace: Streams) -> None:
         return
     await namespace.context.gate.enter()
     logs = (await catalog.stored()).get(OFFSETS_TOPIC)
-    hidden: dict[Participant, list[range]] = defaultdict(list)
+    hidden: dict[Participant, Bitmaps] = defaultdict(dict)
     found = [each for name in (logs.streams if logs else ()) for each in await _read_log(namespace, name, hidden)]
     for directory in (notices.directory, Aborts(namespace).directory):
         await tree.make(directory)
     if (root := await tree.get(notices.root, fresh=True)) is None or root.data == COMPLETE:
         return
-    for partition, ranges in hidden.items():
+    for partition, pages in hidden.items():
         if (stream := await stream_of(namespace, catalog, partition)) is not None:
-            await stream.history.decisions.index.add(ranges)
+            await stream.history.decisions.index.merge(pages)
     with suppress(RecordChanged):  # another process has finished
         for each in (each for each in found if each.is_unfinished):
             with suppress(RecordExists):
@@ -59,15 +54,15 @@ async def complete_notices(namespace: Streams) -> None:
         await tree.write(notices.root, COMPLETE, root.version)
 
 
-async def _read_log(namespace: Streams, name: str, hidden: dict[Participant, list[range]]) -> list[Transaction]:
-    """Return a log's transactional ids, and add the ranges of its recent aborts to `hidden`."""
+async def _read_log(namespace: Streams, name: str, hidden: dict[Participant, Bitmaps]) -> list[Transaction]:
+    """Return a log's transactional ids, and add its aborted records to `hidden`."""
     transactions: dict[str, Transaction] = {}
 
     def apply(change: Change) -> None:
         apply_transactions(transactions, change)
-        for *partition, differences in change.get("hidden", ()):
-            bounds = [*accumulate(differences)]
-            hidden[Participant(*partition)] += map(range, bounds[::2], bounds[1::2])
+        for partition, pages in aborted_in(change):
+            known = hidden[partition]
+            known |= {number: bits | known.get(number, 0) for number, bits in pages.items()}
 
     segments = await (await Stream.load(namespace.context, name)).history.segments()
     truncated = [each for each in segments if each.truncation is Truncation.TRUNCATED]
