@@ -9,6 +9,7 @@ from bookkeeper.administration import Admin
 from bookkeeper.administration.backup.export import write_backup
 from bookkeeper.administration.backup.files import verify
 from bookkeeper.administration.backup.restore import restore
+from bookkeeper.errors import StreamStateError
 from bookkeeper.metadata.formats.backup import BackupError, Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
@@ -16,6 +17,8 @@ from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.topics.groups import StoredGroup, encode_change, removal_change, replay, snapshot_change
+from bookkeeper.streams.topics.partition_writer import GroupLogWriter
 
 from .rig import CLIENT, simulated
 from .test_transactions import end, producer, read, send
@@ -77,6 +80,30 @@ async def test_aborts_stay_hidden_after_the_log_has_dropped_their_records(k, bac
     report = await lose_store(k, backup)
     assert [each.name for each in report.streams if each.gaps] == [LOG]
     assert (await read(k), await k.committed()) == ("ab", 2)
+
+
+@pytest.mark.parametrize("replaced", [True, False])
+@simulated()
+async def test_a_gap_in_a_log_matters_only_without_a_later_snapshot(k, replaced):
+    async def write(change):
+        writer = await GroupLogWriter.open(k.ns, "log")
+        await writer.append(*encode_change(change))
+        await writer.close()
+
+    await k.ns.create("log")
+    groups = {"g": StoredGroup(generation=3)}
+    for change in (
+        removal_change("a"),
+        removal_change("b"),
+        snapshot_change(groups) if replaced else removal_change("c"),
+    ):
+        await write(change)
+    await k.ns.client.delete_ledger((await k.ns.info("log")).segments[1].ledger_id)
+    if replaced:
+        assert (await replay(k.ns, "log")).groups == groups
+    else:
+        with pytest.raises(StreamStateError, match="log has lost sequence ids 1 to 1"):
+            await replay(k.ns, "log")
 
 
 @simulated()

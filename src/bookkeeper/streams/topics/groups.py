@@ -17,8 +17,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from ...errors import StreamMetadataError
+from ...errors import StreamMetadataError, StreamStateError
 from ...metadata.walking import concurrently
+from ..dlsn import DLSN
 from ..errors import TruncatedError
 from ..formats.transactions import Transaction, TransactionKey
 from ..operations import Streams
@@ -234,16 +235,20 @@ async def replay(namespace: Streams, stream: str, observe: Callable[[Change], No
         apply_transactions(transactions, change)
         observe(change)
 
-    async with namespace.open_reader(stream, tail=False, recover_abandoned=False) as reader:
+    async with namespace.open_reader(stream, tail=False, recover_abandoned=False, skip_lost=True) as reader:
         return Replayed(groups, *await read_changes(reader, stream, apply), transactions)
 
 
 async def read_changes(reader: StreamReader, stream: str, apply: Callable[[Change], None]) -> tuple[int, int | None]:
-    """Call `apply` for each whole change. Return the bytes read, and the number of the first segment."""
+    """Call `apply` for each whole change. Return the bytes read, and the number of the first segment.
+
+    Raises `StreamStateError` if records are lost that no later snapshot replaces.
+    """
     parts: list[bytes] | None = None
-    size, first_segment = 0, None
+    size, first_segment, expected, snapshot = 0, None, 0, DLSN(0, 0, 0)
     async for record in reader:
         size, first_segment = size + len(record.payload), first_segment or record.segment
+        parts, expected = parts if record.sequence_id == expected else None, record.sequence_id + 1
         try:
             version, flags = record.payload[:2]
             if version != FORMAT:
@@ -252,10 +257,12 @@ async def read_changes(reader: StreamReader, stream: str, apply: Callable[[Chang
             if parts is not None:
                 parts.append(record.payload[2:])
                 if flags & LAST:
-                    apply(json.loads(b"".join(parts)))
-                    parts = None
+                    apply(change := json.loads(b"".join(parts)))
+                    parts, snapshot = None, record.position if "snapshot" in change else snapshot
         except (ValueError, KeyError, TypeError) as error:
             raise StreamMetadataError(f"cannot read record {record.sequence_id} of {stream}: {error}") from None
+    if lost := [each for each in reader.skipped if each.start > snapshot]:
+        raise StreamStateError(f"{stream} has lost {lost[0]}; run `bookkeeper doctor`")
     return size, first_segment
 
 

@@ -72,7 +72,7 @@ async def _read_log(namespace: Streams, name: str, hidden: dict[Participant, Bit
     if needed := segments[len(skipped) :]:
         start = DLSN(needed[0].number, 0, 0)
         async with namespace.open_reader(
-            name, start, tail=False, ignore_truncation=True, skip_truncated=True
+            name, start, tail=False, ignore_truncation=True, skip_truncated=True, skip_lost=True
         ) as reader:
             await read_changes(reader, name, apply)
     return [*transactions.values()]
