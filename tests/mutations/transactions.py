@@ -4,6 +4,7 @@ from bookkeeper.broker.groups.coordinator import Coordinator
 from bookkeeper.streams.compaction.source import Source
 from bookkeeper.streams.reading.decisions import Decisions
 from bookkeeper.streams.topics.transactions import coordinator, rules
+from bookkeeper.streams.topics.transactions.carried import CarriedAborts
 from bookkeeper.streams.topics.transactions.stable import StableOffset
 
 from .registry import mutation, returning
@@ -33,6 +34,11 @@ def a_new_leader_forgets_open_transactions(monkeypatch):
 @mutation(runs("aborted read", restoring=True))
 def a_restore_forgets_aborts(monkeypatch):
     monkeypatch.setattr(coordinator, "hidden_row", lambda partition, _: [*partition, []])
+
+
+@mutation(runs("aborted read", restoring=True, where=lambda run: "transaction operators" in run.programs))
+def snapshots_omit_aborts(monkeypatch):
+    monkeypatch.setattr(CarriedAborts, "in_snapshot", lambda *_: {})
 
 
 @mutation(runs("lost write"))

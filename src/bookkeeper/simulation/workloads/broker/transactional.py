@@ -10,7 +10,7 @@ from typing import Any
 
 from ....broker.errors import Code
 from ....broker.network.messages import Message
-from .client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
+from .client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch, produce_request, produce_result
 from .requests import RequestFailed
 
 TRANSACTIONAL = 0x10
@@ -57,14 +57,28 @@ class TransactionalProducer:
 
         return Code((await self.retry(attempt))["error_code"])
 
-    def batch(self, topic: str, partition: int, records: Sequence[KafkaRecord]) -> bytes:
-        return encode_batch(records, (self.producer_id, self.epoch, self._sequences[topic, partition]), TRANSACTIONAL)
+    def batch(self, topic: str, partition: int, records: Sequence[KafkaRecord], in_flight: int = 0) -> bytes:
+        sequence = self._sequences[topic, partition] + in_flight
+        return encode_batch(records, (self.producer_id, self.epoch, sequence), TRANSACTIONAL)
 
-    async def produce(self, topic: str, partition: int, records: Sequence[KafkaRecord]) -> Code:
-        batch = self.batch(topic, partition, records)
-        code = Code((await self.retry(lambda: self.client.produce(topic, partition, batch, self.name)))["error_code"])
-        self._sequences[topic, partition] += 0 if code else len(records)
-        return code
+    async def produce(self, topic: str, partition: int, *batches: Sequence[KafkaRecord]) -> Code:
+        """Send batches without waiting in between. A retry starts with the first that has failed."""
+        left = [*batches]
+
+        async def attempt() -> Message:
+            connection, responses = await self.client.connect(await self.client.leader(topic, partition)), []
+            for at, records in enumerate(left):
+                batch = self.batch(topic, partition, records, sum(map(len, left[:at])))
+                request = produce_request(topic, partition, batch)
+                responses.append(connection.send("Produce", **request, transactional_id=self.name))
+            async with asyncio.timeout(self.client.timeout):
+                results = [*map(produce_result, await asyncio.gather(*responses))]
+            while left and not results[0]["error_code"]:
+                self._sequences[topic, partition] += len(left.pop(0))
+                results = results[1:] or results
+            return results[0]
+
+        return Code((await self.retry(attempt))["error_code"])
 
     async def send_offset(self, group: str, topic: str, offset: int, metadata: str = "", **member: Any) -> Code:
         """Add a group, and send its offset in partition 0."""

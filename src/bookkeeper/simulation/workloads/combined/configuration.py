@@ -221,7 +221,7 @@ def _add_compaction(rng: random.Random, run: Configuration) -> None:
 def _add_transactions(rng: random.Random, run: Configuration) -> None:
     names = ["brokers"] * rng.randint(1, 2) + ["transactional producers"] * rng.randint(1, 3)
     names += subset(rng, ("committed consumers", "committed readers"), 0.7)
-    names += subset(rng, ("transaction operators", "maintainers"), 0.3)
+    names += subset(rng, ("transaction operators",), 0.5) + subset(rng, ("maintainers",), 0.3)
     run.programs = {name: count for name, count in run.programs.items() if name in CLUSTER_PROGRAMS}
     run.programs |= {name: names.count(name) for name in names}
     run.kinds += (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from functools import partial
 
 from .... import KeyedRecord
@@ -17,7 +18,10 @@ from ....client.client import BookKeeper
 from ....errors import StreamStateError
 from ....metadata.format_level import mark_new_cluster
 from ....streams.namespace import Namespace
+from ....streams.stream import Stream
 from ....streams.topics.catalog import Topics
+from ....streams.topics.errors import TopicNotFoundError
+from ....streams.topics.topic import OFFSETS_TOPIC
 from ....streams.topics.transactions.admin import finish_unattended
 from ....streams.topics.upgrade import upgrade_namespace
 from ...checkers.history import Violation
@@ -34,6 +38,8 @@ from .kafka import ATTEMPTS, TOLERATED, KafkaPrograms
 
 TOPIC = "transfers"
 PARTITIONS = range(2)
+SCRATCH = "scratch"
+"""A further participant, which the operator deletes and creates again. Its records are not checked."""
 NAMES = ("first", "second", "fourth")
 
 ENDED = {Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.UNKNOWN_TOPIC_OR_PARTITION}
@@ -69,6 +75,7 @@ class TransactionPrograms:
             grace = "3600000" if self._programs.configuration.restores else "500"
             configs |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0", "file.delete.delay.ms": grace}
         await Topics(namespace).create(TOPIC, len(PARTITIONS), configs)
+        await Topics(namespace).create(SCRATCH, 1, {})
         await Topics(namespace).create_offsets_topic(rng.choice((1, 2)))
 
     # --- writing ---
@@ -97,9 +104,11 @@ class TransactionPrograms:
                 await asyncio.wait_for(late.send("ApiVersions"), client.timeout)
             for partition in rng.choices(PARTITIONS, k=rng.randint(1, 3)):
                 _succeeds(await producer.add(TOPIC, partition))
-                records = self._records(attempt, partition, commits, rng)
-                _succeeds(await producer.produce(TOPIC, partition, records), *self._unknown)
+                batches = [self._records(attempt, partition, commits, rng) for _ in range(rng.choice((1, 1, 3)))]
+                _succeeds(await producer.produce(TOPIC, partition, *batches), *self._unknown)
                 await asyncio.sleep(rng.choice((0.0, 0.0, 0.3)))
+            if rng.random() < 0.2 and not await producer.add(SCRATCH, 0):
+                await producer.produce(SCRATCH, 0, [KafkaRecord(b"")])
             if late is not None:  # a copy of an earlier transaction's commit arrives now
                 late.send("EndTxn", **producer.identity, committed=True)
                 await asyncio.sleep(0.05)
@@ -152,15 +161,25 @@ class TransactionPrograms:
             other.transport.close()
 
     async def operate(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Abort a transaction, or append a record without a broker."""
+        """Abort a transaction, replace a topic, let a week pass for the logs, or append a record without a broker."""
         await asyncio.sleep(rng.random() * 5)
         namespace, partition = namespace_of(self._sim, bk), rng.choice(PARTITIONS)
         if self._programs.stopped:
             return
-        if rng.random() < 0.5:
+        if (choice := rng.random()) < 0.3:
             for each in (await namespace.transactions.list())[:1]:
                 await namespace.transactions.abort(each.transactional_id)
-            return
+        elif choice < 0.45:
+            with suppress(TopicNotFoundError):
+                await Topics(namespace).delete(SCRATCH)
+            await Topics(namespace).create(SCRATCH, 1, {})
+        elif choice < 0.7:
+            for name in (await Topics(namespace).stored())[OFFSETS_TOPIC].streams:
+                await (await Stream.load(namespace.context, name)).truncation().free()
+        else:
+            await self._append(namespace, partition, rng)
+
+    async def _append(self, namespace: Namespace, partition: int, rng: random.Random) -> None:
         async with namespace.open_writer(f"{TOPIC}/{partition}", lock_timeout=2) as writer:
             value = self._checker.offer(attempt := self._checker.begin(""), partition)
             attempt.commit_requested = True
