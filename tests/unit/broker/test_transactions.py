@@ -10,6 +10,7 @@ from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
+from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.topics.transactions import coordinator, rules
 from bookkeeper.streams.topics.upgrade import upgrade_namespace
 from bookkeeper.streams.transactions import index
@@ -182,6 +183,25 @@ async def test_an_abandoned_transaction_ends(k, broker, by_command):
     await k.brokers.start()
     assert (await p.end(True), await read(k), await k.committed()) == (Code.PRODUCER_FENCED, "a", -1)
     assert await p.initialise() is Code.NONE
+
+
+@simulated()
+async def test_a_transaction_stays_undecided_while_its_segment_is_being_completed(k, monkeypatch):
+    async def lagging(self, *arguments, real=NamedSegments.watch):
+        async for segments in real(self, *arguments):
+            yield segments
+            await asyncio.sleep(20)
+
+    async def slow(self, segment, real=NamedSegments.complete):
+        await asyncio.sleep(3)
+        await real(self, segment)
+
+    monkeypatch.setattr(NamedSegments, "watch", lagging)
+    monkeypatch.setattr(NamedSegments, "complete", slow)
+    await k.create()
+    await send(await producer(k), "x")
+    await k.ns.recover("t/0")
+    assert await read(k) == ""
 
 
 @simulated()

@@ -48,7 +48,8 @@ class Undecided(NamedTuple):
 
     position: DLSN
     offset: int
-    key: TransactionKey
+    key: TransactionKey | None
+    """None at the start of a segment that was not searched."""
 
 
 class _Batch(NamedTuple):
@@ -142,10 +143,11 @@ class Decisions:
         return segments
 
     async def first_undecided(self, *, completed_only: bool = False) -> Undecided | None:
-        """Return the stream's first readable record whose transaction is undecided."""
+        """Return the stream's first readable record whose transaction is undecided. With `completed_only`, that is at
+        the latest the start of an open segment, which may have acknowledged records that are not readable yet."""
         for segment in await self._recent():
             if completed_only and not segment.completed:
-                break
+                return Undecided(DLSN(segment.number, 0, 0), await self._base(segment), None)
             if (found := await self._frontier_if_listed(segment)) is not None and found.blocker is not None:
                 offset = await self._base(segment) + found.records
                 return Undecided(DLSN(segment.number, found.entry, 0), offset, found.blocker)
