@@ -17,7 +17,7 @@ RUNNING = (BookieState.WRITABLE, BookieState.READ_ONLY)
 
 
 def show(progress: bookkeeper.Progress) -> None:
-    print(progress.warning or f"{progress.stage}: {progress.done}", file=sys.stderr)
+    print(progress.warning or f"{progress.stage}: {progress.done}", flush=True)
 
 
 async def retire(admin: bookkeeper.Admin, bookie: str) -> None:
@@ -37,8 +37,9 @@ async def retire(admin: bookkeeper.Admin, bookie: str) -> None:
     print(f"decommissioned {bookie}")
 
 
-async def main(uri: str, bookie: str, backup: str) -> bool:
-    async with bookkeeper.connect_admin(uri) as admin:
+async def main(uri: str, bookie: str, backup: str, conf: str | None) -> bool:
+    config = bookkeeper.ServerConfiguration.from_file(conf) if conf else None
+    async with bookkeeper.connect_admin(uri, config=config) as admin:
         await retire(admin, bookie)
         saved = await admin.backup(backup)
         print(f"backed up {saved.ledgers} ledgers to {backup}")
@@ -54,6 +55,7 @@ if __name__ == "__main__":
     parser.add_argument("uri", help="the metadata service")
     parser.add_argument("bookie", help="the id of the bookie to retire")
     parser.add_argument("backup", help="the file for the metadata backup")
+    parser.add_argument("--conf", help="the bookies' settings, for credentials and racks")
     try:
         sys.exit(0 if asyncio.run(main(**vars(parser.parse_args()))) else 1)
     except bookkeeper.BookKeeperError as error:

@@ -3,13 +3,16 @@
     export BOOKKEEPER_URI=sqlite:///tmp/bk/meta.db
     python3 examples/key_value_store.py
 
-Type `put KEY VALUE`, `get KEY` or `snapshot`. A second process waits until the first one ends, and then takes over.
+Type `put KEY VALUE`, `get KEY` or `snapshot`, and Ctrl-D to quit. A second process waits until the first one ends, and
+then takes over.
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import sys
+from collections.abc import AsyncIterator
 
 import bookkeeper
 
@@ -23,10 +26,17 @@ class Store:
         self._name, self._snapshot_name = name, f"{name}-snapshots"
         self._next = bookkeeper.EARLIEST  # the first change that is not in `data`
 
-    async def open(self) -> None:
-        """Become the owner, waiting for the previous one to leave, and replay."""
-        self._log = await self._namespace.open_writer(self._name, create=True, lock_timeout=None)
-        self._snapshots = await self._namespace.open_writer(self._snapshot_name, create=True)
+    @contextlib.asynccontextmanager
+    async def owned(self) -> AsyncIterator[None]:
+        """Wait for the previous owner to leave, and replay. The end of the block hands the store over."""
+        async with (
+            self._namespace.open_writer(self._name, create=True, lock_timeout=None) as self._log,
+            self._namespace.open_writer(self._snapshot_name, create=True) as self._snapshots,
+        ):
+            await self._replay()
+            yield
+
+    async def _replay(self) -> None:
         try:
             snapshot = json.loads((await self._namespace.last(self._snapshot_name)).payload)
             self.data, self._next = snapshot["data"], bookkeeper.Position.parse(snapshot["next"])
@@ -68,10 +78,9 @@ class Store:
 async def main() -> None:
     async with (
         bookkeeper.connect(os.environ["BOOKKEEPER_URI"]) as bk,
-        bookkeeper.open_namespace("/streams", client=bk) as namespace,
+        bookkeeper.open_namespace("/streams", client=bk, create=True) as namespace,
+        (store := Store(namespace, "kv")).owned(),
     ):
-        store = Store(namespace, "kv")
-        await store.open()
         print("open", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             match line.split():

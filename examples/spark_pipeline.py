@@ -8,7 +8,8 @@ Add more files to `input` while it runs. After Ctrl-C or a crash, the same comma
 """
 
 import argparse
-import contextlib
+import signal
+import threading
 from decimal import Decimal
 from pathlib import Path
 
@@ -62,16 +63,22 @@ def main() -> None:
     options = parser.parse_args()
 
     bookkeeper.sync.open_namespace(options.uri, create=True).close()
-    spark = SparkSession.builder.config("spark.sql.shuffle.partitions", "2").getOrCreate()
-    ingest, query = start(spark, options.uri, options.folder.absolute(), options.state.absolute())
-    shown = {}
-    while not ingest.wait(1):  # raises if the ingest has failed
+    settings = {"spark.sql.shuffle.partitions": 2, "spark.log.level": "ERROR", "spark.ui.showConsoleProgress": False}
+    with SparkSession.builder.config(map=settings).getOrCreate() as spark:
+        interrupted = threading.Event()
+        for each in (signal.SIGINT, signal.SIGTERM):  # PySpark's own handler would fail the running batches
+            signal.signal(each, lambda *_: interrupted.set())
+        ingest, query = start(spark, options.uri, options.folder.absolute(), options.state.absolute())
+        shown = {}
+        with ingest:
+            while not (interrupted.is_set() or ingest.wait(1)):  # raises if the ingest has failed
+                query.processAllAvailable()
+                if query.lastProgress is not None and (revenue := current_revenue(options.uri)) != shown:
+                    print(", ".join(f"{shop} {total}" for shop, total in sorted(revenue.items())), flush=True)
+                    shown = revenue
         query.processAllAvailable()
-        if query.lastProgress is not None and (revenue := current_revenue(options.uri)) != shown:
-            print(", ".join(f"{shop} {total}" for shop, total in sorted(revenue.items())), flush=True)
-            shown = revenue
+        query.stop()
 
 
 if __name__ == "__main__":
-    with contextlib.suppress(KeyboardInterrupt):
-        main()
+    main()

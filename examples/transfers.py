@@ -1,14 +1,14 @@
 """Moves money between accounts in Kafka transactions, exactly once however often it is killed.
 
-    python examples/transfers.py localhost:9092 100
+    python3 examples/transfers.py 127.0.0.1:9092 100
     bookkeeper spark to-table postings /tmp/postings
 
 Each transfer is a debit and a credit in the topic `postings`. Every fifth is declined after its debit, and aborted. The
 number of the next transfer is committed in the same transaction, in a group's offset metadata.
 """
 
+import argparse
 import json
-import sys
 from contextlib import closing
 
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -42,4 +42,7 @@ def main(servers: str, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("servers", help="the brokers' addresses")
+    parser.add_argument("count", type=int, help="the number of transfers, including those of earlier runs")
+    main(**vars(parser.parse_args()))

@@ -29,9 +29,10 @@ def test_the_example_consumes_what_it_produced(tmp_path):
     script = f"""
         bookkeeper localbookie 3 --dir {tmp_path}/cluster --broker > cluster.out &
         until grep -q bootstrap.servers cluster.out; do sleep 0.2; done
-        python3 examples/kafka_group.py $(sed -n 's/^bootstrap.servers=//p' cluster.out)
+        python3 examples/kafka_group.py $(sed -n 's/^bootstrap.servers=//p' cluster.out) 2> errors.txt
     """
     assert "0 b'order-1' b'placed'\n1 b'order-1' b'paid'\n" in run(script, tmp_path)
+    assert (tmp_path / "errors.txt").read_text() == ""
 
 
 def test_the_manual_lists_every_setting():

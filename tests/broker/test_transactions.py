@@ -34,7 +34,8 @@ def test_the_examples_table_has_exactly_the_committed_transfers(cluster, servers
                 process.stdout.readline()
             process.kill()
         assert set(update_table()) <= set(expected)
-    subprocess.run(command, check=True, timeout=300)
+    last = subprocess.run(command, stderr=subprocess.PIPE, text=True, timeout=300)
+    assert (last.returncode, last.stderr) == (0, "")
     assert update_table() == expected
 
 

@@ -22,15 +22,16 @@ async def test_the_script_retires_a_bookie_and_refuses_an_unknown_one(tmp_path):
             await cluster.add()
 
             words = sys.executable, ROOT / "examples/administration.py", cluster.uri, old.id, tmp_path / "backup"
-            script = await asyncio.create_subprocess_exec(*words, stdout=PIPE)
-            assert (await script.stdout.readline()).decode() == f"moved 1 ledgers; stop {old.id} now\n"
+            script = await asyncio.create_subprocess_exec(*words, stdout=PIPE, stderr=PIPE)
+            await script.stdout.readuntil(f"moved 1 ledgers; stop {old.id} now\n".encode())
             await cluster.terminate(old)
-            printed = (await script.communicate())[0].decode()
-            assert printed.startswith(f"decommissioned {old.id}\nbacked up 1 ledgers")
+            printed, errors = map(bytes.decode, await script.communicate())
+            assert errors == ""
+            assert f"decommissioned {old.id}\nbacked up 1 ledgers" in printed
             assert (await bookkeeper.Admin(bk).diagnose(disk_full=1, slow_seconds=600)).healthy
             assert (script.returncode == 0) == printed.endswith("healthy\n")  # this machine's disk may be full
 
-            script = await asyncio.create_subprocess_exec(*words, stderr=PIPE)
+            script = await asyncio.create_subprocess_exec(*words, "--conf", old.configuration, stderr=PIPE)
             assert f"{old.id} is not a bookie" in (await script.communicate())[1].decode()
             assert script.returncode == 1
             assert old.id not in (await bk.get_ledger_metadata(ledger.id)).ensembles[0]

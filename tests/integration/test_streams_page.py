@@ -48,11 +48,10 @@ FAILOVER = r"""
 bookkeeper localbookie 3 --dir $PWD/cluster &
 export BOOKKEEPER_URI=sqlite://$PWD/cluster/meta.db
 bookkeeper bookies list --wait 3
-bookkeeper stream create other
 { printf 'put colour red\nput size 10\nsnapshot\nput colour blue\n'; sleep 1000; } |
     python3 examples/key_value_store.py > first.txt &
 until grep -q 'colour = blue' first.txt; do sleep 0.1; done
-printf 'get colour\nget size\nput size 11\n' | python3 examples/key_value_store.py > second.txt &
+printf 'get colour\nget size\nput size 11\n' | python3 examples/key_value_store.py > second.txt 2> errors.txt &
 kill -9 %2
 wait $!
 cat second.txt
@@ -60,5 +59,6 @@ cat second.txt
 
 
 @pytest.mark.long
-def test_the_example_stores_standby_takes_over(tmp_path: Path) -> None:
+def test_the_example_stores_standby_takes_over_and_exits_cleanly(tmp_path: Path) -> None:
     assert "open\ncolour is blue\nsize is 10\nsize = 11\n" in run(FAILOVER, tmp_path)
+    assert (tmp_path / "errors.txt").read_text() == ""

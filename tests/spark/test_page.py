@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -91,13 +92,22 @@ def run_block(code: str, names: dict[str, Any], spark: SparkSession) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.long
-def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
+def test_the_example_pipeline_exits_cleanly_on_ctrl_c(orders: Orders) -> None:
     program = [sys.executable, ROOT / "examples/spark_pipeline.py", orders.streams.where, "data/input", "data/state"]
-    with subprocess.Popen(program, cwd=orders.directory, stdout=subprocess.PIPE, text=True) as pipeline:
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(program, cwd=orders.directory, process_group=0, **pipes) as pipeline:
         try:
             assert pipeline.stdout.readline() == "Lyon 9.50\n"
         finally:
-            pipeline.terminate()
+            os.killpg(pipeline.pid, signal.SIGINT)
+        errors = pipeline.communicate()[1]
+    assert pipeline.returncode == 0, errors
+    assert errors.endswith('Setting Spark log level to "ERROR".\n'), "only the JVM's start may print"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
     names: dict[str, Any] = {}
     for code in blocks("python", orders.places):
         run_block(code, names, spark)
