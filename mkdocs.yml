@@ -56,6 +56,7 @@ nav:
   - docs/tutorial.md
   - docs/cluster.md
   - docs/architecture.md
+  - docs/guarantees.md
   - Python:
       - docs/streams.md
       - docs/client.md
@@ -113,6 +114,7 @@ nav:
       - docs/testing.md
   - Specification:
       - docs/spec/README.md
+      - docs/spec/design.md
       - docs/spec/wire-protocol.md
       - docs/spec/metadata.md
       - docs/spec/client.md
@@ -122,4 +124,5 @@ nav:
       - docs/spec/autorecovery-admin.md
       - docs/spec/streams.md
       - docs/spec/broker.md
+      - docs/spec/kafka-differences.md
       - docs/spec/safety.md

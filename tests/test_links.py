@@ -16,7 +16,10 @@ from .support.references import ROOT, read_page, relative
 
 PACKAGE = ROOT / "src" / "bookkeeper"
 
-GUIDES = (ROOT / "CONTRIBUTING.md", ROOT / "docs" / "architecture.md", ROOT / "docs" / "testing.md")
+GUIDES = (
+    ROOT / "CONTRIBUTING.md",
+    *(ROOT / "docs" / name for name in ("architecture.md", "guarantees.md", "testing.md", "spec/design.md")),
+)
 """Pages that name source files, relative to the repository or to the package."""
 
 GENERATED = ("commands.md", "settings.md", "spark-options.md", "interop-results.md")
