@@ -57,7 +57,10 @@ class StreamLossError(BookKeeperError):
         self.why = why
 
     def __str__(self) -> str:
-        return f"{self.name}: {self.why}. Set failOnDataLoss=false to skip the missing data"
+        return (
+            f"{self.name}: {self.why}. Set failOnDataLoss=false to skip the missing data; a streaming query's sourceId "
+            "makes retention wait for it"
+        )
 
 
 class SourceChangedError(BookKeeperError):

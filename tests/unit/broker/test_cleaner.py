@@ -216,5 +216,5 @@ def test_a_grace_period_that_endangers_backups_or_disks_gets_a_warning():
         return " ".join(config_warnings(topic))
 
     assert warnings({}) == ""
-    assert "backup older than 60 s" in warnings({"file.delete.delay.ms": "60000"})
+    assert not warnings({"file.delete.delay.ms": "60000"})
     assert "24 times" in warnings({"max.compaction.lag.ms": "3600000"})

@@ -106,7 +106,7 @@ def _replaced(usage: Usage) -> Iterator[Holder]:
         if command := _end_grace(usage, max(usage.streams, key=lambda each: each.replaced)):
             advice = (
                 f"{command} ends their grace period, and a broker or stream maintenance then deletes them. No readable "
-                "record is lost, but earlier metadata backups need them: take a new one, and set the period back"
+                "record is lost, but a restore that does not roll forward needs them: set the period back afterwards"
             )
         yield Holder(size, f"ledgers that compaction or merging has replaced hold {_amount(usage, size)}", advice)
 

@@ -30,7 +30,7 @@ class CompactionPolicy:
     delete_retention: float = DAY
     """Seconds for which a tombstone stays readable after its first compaction."""
     grace: float = DAY
-    """Seconds until a replaced ledger is deleted. An older metadata backup cannot restore the stream."""
+    """Seconds until a replaced ledger is deleted. A restore from an older backup must roll forward."""
 
     def __post_init__(self) -> None:
         for name in ("min_lag", "max_lag", "delete_retention", "grace"):

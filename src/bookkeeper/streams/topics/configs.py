@@ -166,8 +166,6 @@ def config_warnings(topic: Topic) -> Iterator[str]:
     with suppress(InvalidTopicConfigError):
         if (policy := compaction_policy(topic)) is None:
             return
-        if policy.grace < CompactionPolicy().grace:
-            yield f"a metadata backup older than {policy.grace:g} s ({GRACE}) cannot restore topic {topic.name}"
         if policy.max_lag and (copies := policy.grace / max(policy.max_lag, MIN_ROLL_AGE)) > MANY_COPIES:
             yield f"topic {topic.name} can use {copies:.0f} times its size on disk: raise {LAGS[1]} or lower {GRACE}"
 

@@ -87,11 +87,10 @@ class StreamPrograms:
             await self._create_topic(namespace, rng)
 
     def _merging_policy(self) -> MergingPolicy | None:
-        """A restore needs the replaced ledgers, and the checker of keyed streams may expect them to stay."""
+        """The checker of keyed streams may expect the replaced ledgers to stay."""
         run, rng = self._programs.configuration, self._sim.world.rng_for("merging")
-        grace = (
-            LONG_GRACE if run.restores or not KEYED_WRITERS.isdisjoint(run.programs) else rng.choice((0.0, 0.0, 1.0))
-        )
+        keeps = (run.restores and rng.random() < 0.5) or not KEYED_WRITERS.isdisjoint(run.programs)
+        grace = LONG_GRACE if keeps else rng.choice((0.0, 0.0, 1.0))
         return (
             MergingPolicy(rng.choice((4000, 1 << 20, 1 << 20)), rng.choice((2, 2, 3)), grace) if self._merges else None
         )

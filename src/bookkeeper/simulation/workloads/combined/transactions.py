@@ -72,7 +72,7 @@ class TransactionPrograms:
         await upgrade_namespace(namespace)
         configs = {"segment.ms": rng.choice(("700", "2000", "60000"))}
         if rng.random() < 0.4:
-            grace = "3600000" if self._programs.configuration.restores else "500"
+            grace = rng.choice(("3600000", "500")) if self._programs.configuration.restores else "500"
             configs |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0", "file.delete.delay.ms": grace}
         await Topics(namespace).create(TOPIC, len(PARTITIONS), configs)
         await Topics(namespace).create(SCRATCH, 1, {})
