@@ -210,7 +210,7 @@ async def test_the_grace_period_can_be_changed_with_and_after_the_end_of_compact
         assert cleaner(k).totals["deleted_ledgers"] == deleted
 
 
-def test_a_grace_period_that_endangers_backups_or_disks_gets_a_warning():
+def test_a_grace_period_that_endangers_disks_gets_a_warning():
     def warnings(configs):
         topic = Topic("t", "", 1, (1,), configs | {"cleanup.policy": "compact"}, compaction_enabled=True)
         return " ".join(config_warnings(topic))
