@@ -22,7 +22,7 @@ from ...streams.topics.groups import (
 from ...streams.topics.lists import formats_upgraded
 from ...streams.topics.offsets import resume_offset
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic, is_topic_name
-from ...streams.topics.transactions.rules import Producer, Refused, admit
+from ...streams.topics.transactions.rules import Producer, Reason, Refused, admit
 from ..access.authorizer import CLUSTER, GROUP, TOPIC, Access
 from ..encoding import wire
 from ..errors import Code, KafkaError, kafka_error
@@ -44,6 +44,7 @@ _FIRST_VERSION_WITH_BATCHED_LEAVE = 3
 _FIRST_VERSION_WITH_BATCHED_FIND = 4
 _FIRST_VERSION_WITH_BATCHED_FETCH = 8
 _FIRST_COMMIT_VERSION_WITH_NOT_FOUND = 9
+_FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE = 4
 
 _Api = Callable[["GroupApis", Request[Any]], Awaitable[Message]]
 _Commits = dict[TopicPartition, wire.TxnOffsetCommitRequestPartition]
@@ -280,7 +281,12 @@ class GroupApis:
         producer = Producer(body["transactional_id"], body["producer_id"], body["producer_epoch"])
         coordinator = await self._coordinators.of(group_id)
         notices = await coordinator.apply_outcomes([group_id], producer.id)
-        key = TransactionKey(producer.id, admit(notices[producer.id], producer, Participant(group_id)))
+        try:
+            key = TransactionKey(producer.id, admit(notices[producer.id], producer, Participant(group_id)))
+        except Refused as error:
+            if error.reason is Reason.WRONG_STATE and request.version >= _FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE:
+                raise KafkaError(Code.TRANSACTION_ABORTABLE) from error  # the other code ends Java's producer
+            raise
         if body["generation_id"] >= 0 and not coordinator.exists(group_id):
             raise KafkaError(Code.ILLEGAL_GENERATION)
         group = coordinator.group(group_id, create=body["generation_id"] < 0)

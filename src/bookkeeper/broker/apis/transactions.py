@@ -11,7 +11,7 @@ from ...streams.formats.transactions import GROUP as NO_PARTITION
 from ...streams.formats.transactions import Participant, State, Transaction
 from ...streams.topics.acls import Operation, ResourceType
 from ...streams.topics.lists import formats_upgraded
-from ...streams.topics.topic import is_topic_name
+from ...streams.topics.topic import OFFSETS_TOPIC, is_topic_name
 from ...streams.topics.transactions.coordinator import TransactionCoordinator
 from ...streams.topics.transactions.rules import Producer, Reason, Refused
 from ..access.authorizer import GROUP, TOPIC
@@ -177,6 +177,7 @@ class TransactionApis:
             return {"transactional_id": each.name, "producer_id": each.producer_id, "transaction_state": _state(each)}
 
         try:
+            await self._check_all_logs_are_led()
             for coordinator in [*self._coordinators.open.values()]:
                 await coordinator.loaded()
                 found += (transactions := _transactions(coordinator)).stored.values()
@@ -185,6 +186,13 @@ class TransactionApis:
             return {"error_code": Code.COORDINATOR_LOAD_IN_PROGRESS}
         rows = [*filter(None, await paced(listed, found))]
         return {"unknown_state_filters": sorted(states - _KAFKA_STATES), "transaction_states": rows}
+
+    async def _check_all_logs_are_led(self) -> None:
+        """A client joins the lists of the running brokers, so it would silently miss the ids in any other log."""
+        await (cluster := self._cluster).refresh()
+        logs = cluster.topics.get(OFFSETS_TOPIC)
+        if not cluster.active or (logs is not None and logs.offline(cluster.brokers)):
+            raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
 
     async def describe_transactions(self, request: Request[wire.DescribeTransactionsRequest]) -> Message:
         async def describe(name: str) -> Message:

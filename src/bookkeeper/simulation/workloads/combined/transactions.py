@@ -58,7 +58,7 @@ class TransactionPrograms:
         self._prepared: dict[str, tuple[TransactionalProducer, Attempt]] = {}
         """By machine, a transaction that only lacks its commit. Like Flink's checkpoint, it survives a crash."""
         # A restore keeps only the notices of unfinished transactions, and a fenced producer then finds none.
-        self._unknown = (Code.INVALID_TXN_STATE,) if programs.configuration.restores else ()
+        self._unknown = (Code.INVALID_TXN_STATE, Code.TRANSACTION_ABORTABLE) if programs.configuration.restores else ()
         self.table: dict[str, tuple[str, Program]] = {
             "transactional producers": ("tp", self.produce),
             "committed consumers": ("tc", self.consume),

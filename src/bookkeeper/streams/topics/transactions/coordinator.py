@@ -38,6 +38,9 @@ RETRY = Backoff(first=0.05, longest=2.0)
 WAIT_SECONDS = 5.0
 """How long a request waits for the previous transaction to finish, which spares its client a backoff."""
 
+CLOSE_SECONDS = 1.0
+"""How long closing waits for the notices of the last commits."""
+
 NOTICE_SECONDS = 300.0
 """The notice of an idle producer is deleted after this time, which exceeds any delay of a write."""
 
@@ -79,11 +82,18 @@ class TransactionCoordinator:
         self._unfinished = {name: (self._now(), self._loaded) for name, each in stored.items() if each.is_unfinished}
         """When this coordinator first saw each unfinished transaction, and its last activity."""
         self._finishing: dict[str, asyncio.Task[None]] = {}
-        self._starting, self._started = asyncio.Lock(), False
+        self._starting, self._started, self._closing = asyncio.Lock(), False, False
         self._tasks = TaskScope(self._context.runtime, "transactions")
 
     async def close(self) -> None:
-        await self._tasks.close()
+        """Stop, after a brief wait to publish commits. Without a successor, readers would not see their records."""
+        self._closing = True
+        commits = [task for name, task in self._finishing.items() if self.stored[name].state is State.COMMITTED]
+        try:
+            if commits and self._writer.is_owner:
+                await asyncio.wait(commits, timeout=CLOSE_SECONDS)
+        finally:
+            await self._tasks.close()
 
     async def start(self) -> None:
         """Resume the work of the previous coordinator. Idempotent."""
@@ -228,7 +238,7 @@ class TransactionCoordinator:
         apply_transactions(self.stored, change)
 
     def _check_open(self) -> None:
-        if self._tasks.closed:
+        if self._closing:
             raise NotOwnerError("the transaction coordinator has stopped")
 
     async def _durable(self) -> None:
