@@ -12,9 +12,10 @@ import bookkeeper.spark
 from bookkeeper.testing import EmbeddedCluster
 from tests.support import tables
 from tests.support.references import ROOT
+from tests.support.scale import scaled
 
 from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS
-from .differential.transactions import SINGLE_KAFKA, observe
+from .differential.transactions import SINGLE_KAFKA, Comparison
 from .java.server import kafka_server
 
 pytestmark = pytest.mark.slow
@@ -71,12 +72,6 @@ def test_the_broker_responds_as_kafka_does(tmp_path):
         kafka_server(tmp_path, KAFKA_SETTINGS | SINGLE_KAFKA) as theirs,
         EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
     ):
-        for seed in range(12):
-            results = [asyncio.run(observe(each, seed)) for each in (ours.bootstrap_servers, theirs)]
-            for number, (own, kafkas) in enumerate(zip(*results, strict=True)):
-                if own != kafkas and own[1:3] == kafkas[1:3] == ("bump", "PRODUCER_FENCED"):
-                    assert own[3:] == results[0][number - 1][3:]  # Kafka lets it abort its successor's transaction
-                    break
-                assert own == kafkas, (
-                    f"seed {seed}: {own} != {kafkas} after {[each[:3] for each in results[1][:number]]}"
-                )
+        comparison = Comparison(ours.bootstrap_servers, theirs)
+        for seed in range(scaled(12, 200)):
+            assert not (report := asyncio.run(comparison.check(seed))), report

@@ -14,6 +14,7 @@ from bookkeeper.testing import EmbeddedCluster
 
 from ..java import VERSION
 from ..java.server import kafka_server
+from . import transactions
 from .acls import acl_comparison
 from .compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
 from .merging import opened_namespace
@@ -53,6 +54,7 @@ if __name__ == "__main__":
     parser.add_argument(
         "--acls", choices=["deny", "allow"], help="start both servers with ACLs, and this default for other resources"
     )
+    parser.add_argument("--transactions", action="store_true", help="run the sequences of transactional requests")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     with ExitStack() as stack:
@@ -62,11 +64,14 @@ if __name__ == "__main__":
             comparisons = [stack.enter_context(servers)]
         else:
             if ":" not in (kafka := options.kafka):
-                kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
+                kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS | transactions.SINGLE_KAFKA, kafka))
             if not (ours := options.broker):
                 cluster = EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)
                 ours, uri = stack.enter_context(cluster).bootstrap_servers, cluster.uri
-            comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
+            if options.transactions:
+                comparisons, uri = [transactions.Comparison(ours, kafka) for _ in range(options.concurrent)], None
+            else:
+                comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
         gc.freeze()
         seeds = iter(range(options.first, options.first + options.seeds))
         sys.exit(asyncio.run(compare(comparisons, seeds, not options.no_shrink, uri)))
