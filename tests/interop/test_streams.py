@@ -15,9 +15,16 @@ from kazoo.client import KazooClient
 
 import bookkeeper
 from bookkeeper import Codec, CompactionPolicy, EndOfStreamError, NotOwnerError, Position, StreamPolicy
+from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import StreamNotFoundError, Unsupported
+from bookkeeper.runtime.ports import free_port
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.entry import encode_entry
+from bookkeeper.streams.topics import Topics
+from bookkeeper.streams.topics.upgrade import upgrade_namespace
 from tests.interop.conftest import PATIENCE, MakeCluster
 from tests.interop.support.cluster import Cluster
 from tests.interop.support.peer import JavaSession, Refused
@@ -586,3 +593,41 @@ async def test_java_reads_truncates_and_continues_a_stream_with_tagged_segments(
     *own, last = (await ours.namespace.info(log)).segments
     assert all(segment.tag is not None for segment in own)
     assert last.tag is None
+
+
+@verifies(AREA, "Java neither delivers nor deletes the records of Kafka's transactions")
+async def test_java_neither_delivers_nor_deletes_transactional_records(on_cluster, java_session):
+    uri = f"distributedlog://{on_cluster.address}{on_cluster.root}-transactions"
+    opening = bookkeeper.open_namespace(
+        uri, create=True, ledgers=on_cluster.uri, config=ClientConfiguration(**PATIENCE)
+    )
+    java, port, log = JavaStreams(java_session, uri), free_port(), "t/0"
+    on_cluster.revive()
+    async with opening as ns, Broker(ns, BrokerConfiguration(listeners=[f"PLAINTEXT://127.0.0.1:{port}"])):
+        await upgrade_namespace(ns)
+        await Topics(ns).create("t", 1)
+        client = KafkaClient(RealRuntime(), [("127.0.0.1", port)])
+
+        async def send_plain(value):
+            batch = encode_batch([KafkaRecord(value)])
+            assert not (await client.retry(lambda: client.produce("t", 0, batch)))["error_code"]
+
+        await send_plain(b"before")
+        await java.ask("tail", log=log)
+        assert b"before".hex() in (await java.ask("next"))["records"][0][-1]
+        assert not await (producer := TransactionalProducer(client, "p")).initialise()
+        for value in (b"aborted", b"committed"):
+            assert not await producer.add("t", 0)
+            assert not await producer.produce("t", 0, [KafkaRecord(value)])
+            assert not await producer.end(value == b"committed")
+        await send_plain(b"after")
+        client.reset()
+    for command in ("read", "ends", "segments", "writer", "recover", "purge", "drop"):
+        with pytest.raises(Refused, match="Metadata version '6' is higher"):
+            await java.ask(command, log=log)
+    assert not (await java.ask("next", seconds=5))["records"]  # it retries for ever
+    await java.ask("tail", log=log)
+    assert not (await java.ask("next", seconds=5))["records"]
+    async with bookkeeper.open_namespace(uri) as ns, ns.open_reader(log, tail=False) as reader:
+        assert [each.value async for each in reader] == [b"before", b"committed", b"after"]
+    await java.close()

@@ -40,6 +40,8 @@ public final class Streams extends Commands {
     private final Map<String, Namespace> namespaces = new HashMap<>();
     private final Map<String, DistributedLogManager> logs = new HashMap<>();
     private final Map<String, AsyncLogWriter> writers = new HashMap<>();
+    private AsyncLogReader tailing;
+    private CompletableFuture<LogRecordWithDLSN> awaited;
 
     public static void main(String[] args) throws Exception {
         new Streams().serve();
@@ -64,6 +66,9 @@ public final class Streams extends Commands {
             case "abort" -> abort();
             case "read" -> read();
             case "follow" -> follow();
+            case "tail" -> tail();
+            case "next" -> next();
+            case "purge" -> purge();
             case "subscribed" -> subscribed();
             case "segments" -> segments();
             case "ends" -> ends();
@@ -227,6 +232,11 @@ public final class Streams extends Commands {
         return "";
     }
 
+    private String purge() throws Exception {
+        log().purgeLogsOlderThan(Long.MAX_VALUE);
+        return "";
+    }
+
     // --- reading ---
 
     /**
@@ -291,6 +301,24 @@ public final class Streams extends Commands {
             await(reader.asyncClose());
         }
         return records(found);
+    }
+
+    /** Opens the one reader that stays open between commands. It always waits for a record. */
+    private String tail() throws Exception {
+        tailing = await(log().openAsyncLogReader(DLSN.InitialDLSN));
+        awaited = tailing.readNext();
+        return "";
+    }
+
+    /** That reader's next record, or none after seconds=. */
+    private String next() throws Exception {
+        try {
+            String found = show(awaited.get(number("seconds", TIMEOUT_SECONDS), TimeUnit.SECONDS));
+            awaited = tailing.readNext();
+            return records(List.of(found));
+        } catch (TimeoutException none) {
+            return records(List.of());
+        }
     }
 
     /** The next count= records of a subscriber, whose position is that of the last one then. */
