@@ -2,6 +2,9 @@
 
 `python -m tests.broker.kills --minutes 10 --store zookeeper` runs it. Every acknowledged record must then be in the
 log at its offset, no record twice or out of its producer's order, and the group must have consumed them all.
+
+With `--application`, Kafka Streams or Flink processes the records instead, and is killed too. Its committed output
+must have each record's result exactly once.
 """
 
 import argparse
@@ -14,7 +17,11 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from itertools import cycle
 from pathlib import Path
+
+import confluent_kafka as ck
+from confluent_kafka.admin import AdminClient, OffsetSpec
 
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
@@ -25,7 +32,8 @@ from tests.chaos.process import Process, until
 
 from . import java
 
-TOPIC, PARTITIONS = "verified", 6
+TOPIC, OUTPUT, PARTITIONS = "verified", "ranked", 6
+APPLICATIONS = "streams", "flink-incrementing", "flink-pooling"
 STORES = {"zookeeper": Ensemble, "etcd": EtcdEnsemble, "sqlite": None}
 COMMAND = sys.executable, "-m", "bookkeeper"
 
@@ -50,6 +58,8 @@ class Program(Process):
 
 
 class Campaign:
+    topics, rate = (TOPIC,), 200
+
     def __init__(self, root, store, seed):
         self.root, self.rng, self.counts = root, random.Random(seed), Counter()
         self.store = STORES[store] and STORES[store](root)
@@ -60,10 +70,18 @@ class Campaign:
             Program(root / f"broker{port}.log", *COMMAND, "broker", "-u", self.uri, "--port", port, ready="bootstrap.")
             for port in ports
         ]
-        common = "--bootstrap-server", ",".join(f"127.0.0.1:{port}" for port in ports), "--topic", TOPIC
+        self.servers = ",".join(f"127.0.0.1:{port}" for port in ports)
+        common = "--bootstrap-server", self.servers, "--topic", TOPIC
         # The tool turns retries off, and with them the client's default of idempotence.
         (root / "producer.properties").write_text(f"enable.idempotence=true\nretries={2**31 - 1}\n")
-        produce = "VerifiableProducer", *common, "--throughput", 200, "--producer.config", root / "producer.properties"
+        produce = (
+            "VerifiableProducer",
+            *common,
+            "--throughput",
+            self.rate,
+            "--producer.config",
+            root / "producer.properties",
+        )
         self.producers = [
             Program(root / f"producer{n}.log", *java.command(*produce, "--value-prefix", n, "--repeating-keys", 50))
             for n in range(2)
@@ -96,12 +114,13 @@ class Campaign:
             assert await init.exit_code() == 0, init.output()
             await asyncio.gather(*(bookie.start() for bookie in self.bookies))
             async with self._namespace() as namespace:
-                await Topics(namespace).create(TOPIC, PARTITIONS, {"segment.bytes": "200000"})
+                for topic in self.topics:
+                    await Topics(namespace).create(topic, PARTITIONS, {"segment.bytes": "200000"})
             for processes in (self.brokers, self.producers + self.consumers):
                 await asyncio.gather(*(process.start() for process in processes))
             await self._progress()
             deadline = time.monotonic() + 60 * minutes
-            while time.monotonic() < deadline:
+            while time.monotonic() < deadline or not self._has_covered_all():
                 await self._inject_fault()
             await self._progress()
             async with self._namespace() as namespace:
@@ -115,6 +134,10 @@ class Campaign:
             bookkeeper.open_namespace("/streams", client=bk, create=True) as ns,
         ):
             yield ns
+
+    def _has_covered_all(self):
+        """Return whether the faults that every run needs have happened."""
+        return True
 
     async def _progress(self):
         """Wait until each producer has had a new record acknowledged."""
@@ -169,11 +192,9 @@ class Campaign:
         assert len(await read_brokers(namespace)) == len(self.brokers)
         for processes in (self.consumers, self.brokers):
             await asyncio.gather(*(process.stop() for process in processes))
-        stored = {}
+        stored = await _values(namespace, TOPIC)
         for partition in range(PARTITIONS):
-            async with namespace.open_reader(f"{TOPIC}/{partition}", tail=False) as reader:
-                values = [record.value.decode() async for record in reader]
-            stored |= {(partition, offset): value for offset, value in enumerate(values)}
+            values = [value for (index, _), value in stored.items() if index == partition]
             for prefix in range(len(self.producers)):
                 numbers = [int(value[2:]) for value in values if value.startswith(f"{prefix}.")]
                 assert numbers == sorted(numbers), f"partition {partition} has reordered records"
@@ -192,15 +213,151 @@ class Campaign:
         self.counts["failed sends"] = sum(len(producer.events("producer_send_error")) for producer in self.producers)
 
 
+class ExactlyOnce(Campaign):
+    """An application ranks the values that end in the same digit. librdkafka follows its committed output throughout.
+
+    Each fault hits an application that has caught up, so a stall cannot hide behind the next restart.
+    """
+
+    topics, rate = (TOPIC, OUTPUT), 50
+
+    def __init__(self, root, store, seed, application):
+        super().__init__(root, store, seed)
+        name, _, naming = application.partition("-")
+        self._checkpoints = root / "checkpoints" if name == "flink" else None
+        if self._checkpoints:
+            words = self.servers, TOPIC, OUTPUT, self._checkpoints, naming.upper()
+            commands = [java.flink_command(root, "FlinkRanks", *words)]
+        else:
+            # A fenced instance of 4.1 sends no LeaveGroup. The 45 s of that rebalance then get the other one fenced.
+            words = "StreamsRanks.java", self.servers, TOPIC, OUTPUT
+            commands = [java.command(*words, root / each, version=java.NEWEST) for each in "ab"]
+        self.consumers = [Program(root / f"{name}{n}.log", *words) for n, words in enumerate(commands)]
+        self.producers = self.producers[:1]
+        self._faults = cycle([["broker"], ["application"], ["bookie"], ["application", "broker", "bookie"]])
+        self._output = {}
+        """The committed lines by partition and offset."""
+
+    async def run(self, minutes):
+        settings = {"bootstrap.servers": self.servers, "log_level": 0}
+        self._admin = AdminClient(settings)
+        self._follower = ck.Consumer(settings | {"group.id": "follower", "enable.auto.commit": False})
+        with contextlib.closing(self._follower):
+            self._follower.assign([ck.TopicPartition(OUTPUT, each, 0) for each in range(PARTITIONS)])
+            return await super().run(minutes)
+
+    def _has_covered_all(self):
+        """Records must also have been aborted, and Flink must have committed a transaction of a killed process."""
+        ends = {partition: offset + 1 for partition, offset in self._output}
+        self.counts["aborted"] = sum(ends.values()) - len(self._output)
+        covered = self.counts["aborted"] and (self.counts["resumed"] or not self._checkpoints)
+        assert covered or self.counts["kill application"] < 10, self.counts
+        return covered and self.counts["kill bookie"] >= 2
+
+    async def _progress(self):
+        await super()._progress()
+        await self._catch_up()
+
+    async def _catch_up(self):
+        """Wait until every record that was acknowledged so far has a committed result."""
+        missing = {event["value"] for event in self.producers[0].events("producer_send_success")}
+        missing -= {line.split()[1] for line in self._output.values()}
+
+        def has_all():
+            assert all(each.running for each in (*self.consumers, *self.brokers)), "a process has exited"
+            for message in self._follower.consume(100_000, 0):
+                assert not message.error(), message.error()
+                position = message.partition(), message.offset()
+                assert position not in self._output
+                self._output[position] = message.value().decode()
+                missing.discard(self._output[position].split()[1])
+            return not missing
+
+        await until(has_all, "the application to catch up")
+
+    async def _inject_fault(self):
+        processes = {"application": self.consumers, "broker": self.brokers, "bookie": self.bookies}
+        targets = {kind: self.rng.choice(processes[kind]) for kind in next(self._faults)}
+        undecided, seconds = [], self.rng.choice([1, 5, 16])
+        if "application" in targets and self._checkpoints and self.counts["kill application"] % 2:
+            undecided = await self._kill_after_checkpoint()
+        elif "application" in targets:
+            await until(self._undecided, "an open transaction")
+        await asyncio.gather(*(each.kill() for each in targets.values()))
+        print(time.strftime("%H:%M:%S"), "kill", *(e.name for e in targets.values()), f"for {seconds} s", flush=True)
+        self.counts.update(f"kill {kind}" for kind in targets)
+        await asyncio.sleep(seconds)
+        await asyncio.gather(*(each.start() for each in targets.values()))
+        await self._progress()
+        print(time.strftime("%H:%M:%S"), "caught up", flush=True)
+        self.counts["resumed"] += any(position in self._output for position in undecided)
+
+    async def _kill_after_checkpoint(self):
+        """Kill Flink between a checkpoint and its commit, if possible. Return what is left undecided."""
+
+        def checkpoints():
+            with contextlib.suppress(FileNotFoundError):
+                return set(self._checkpoints.glob("*/chk-*/_metadata"))
+            return set()
+
+        before = await until(checkpoints, "a checkpoint")
+        await until(lambda: checkpoints() - before, "the next checkpoint", interval=0.001)
+        await self.consumers[0].kill()
+        return await self._undecided()
+
+    async def _undecided(self):
+        """Return the positions from the last stable offsets on."""
+        levels = ck.IsolationLevel.READ_COMMITTED, ck.IsolationLevel.READ_UNCOMMITTED
+        ends = [await self._ends(level) for level in levels]
+        return [(partition, at) for partition in range(PARTITIONS) for at in range(*(each[partition] for each in ends))]
+
+    async def _ends(self, level):
+        wanted = {ck.TopicPartition(OUTPUT, each): OffsetSpec.latest() for each in range(PARTITIONS)}
+
+        async def listed():
+            with contextlib.suppress(ck.KafkaException):  # it does not retry while a partition moves
+                found = self._admin.list_offsets(wanted, isolation_level=level)
+                return {key.partition: (await asyncio.to_thread(each.result)).offset for key, each in found.items()}
+
+        return await until(listed, "the ends of the output")
+
+    async def _check(self, namespace):
+        await self.producers[0].stop()
+        await self._catch_up()
+        for processes in (self.consumers, self.brokers):
+            await asyncio.gather(*(process.kill() for process in processes))
+        inputs, output, ranks = await _values(namespace, TOPIC), await _values(namespace, OUTPUT), Counter()
+        assert output == self._output, "librdkafka and the stream reader disagree"
+        for rank, value in map(str.split, output.values()):
+            ranks[value[-1]] += 1
+            assert int(rank) == ranks[value[-1]], f"{value} has rank {rank} instead of {ranks[value[-1]]}"
+        assert sorted(line.split()[1] for line in output.values()) == sorted(set(inputs.values()))
+        assert len(output) == len(inputs)
+        assert not [broker.log for broker in self.brokers if "Traceback" in broker.output()]
+        self.counts["results"] = len(output)
+
+
+async def _values(namespace, topic):
+    """Return a topic's committed values by partition and offset, in order."""
+    found = {}
+    for partition in range(PARTITIONS):
+        async with namespace.open_reader(f"{topic}/{partition}", tail=False) as reader:
+            found |= {(partition, record.sequence_id): record.value.decode() async for record in reader}
+    return found
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--store", choices=STORES, default="zookeeper")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--application", choices=APPLICATIONS, help="Flink's is followed by how it names transactions")
     arguments = parser.parse_args()
     root = Path(tempfile.mkdtemp(prefix="broker-kills-"))
     print(f"the logs are in {root}, which is kept after a failure", flush=True)
-    print(dict(asyncio.run(Campaign(root, arguments.store, arguments.seed).run(arguments.minutes))))
+    common = root, arguments.store, arguments.seed
+    campaign = ExactlyOnce(*common, arguments.application) if arguments.application else Campaign(*common)
+    print(dict(asyncio.run(campaign.run(arguments.minutes))))
     shutil.rmtree(root)
 
 
