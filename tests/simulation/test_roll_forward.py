@@ -34,6 +34,7 @@ from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
 from bookkeeper.metadata.formats.backup import Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
+from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.formats.keyed import Codec
@@ -346,6 +347,33 @@ async def test_copies_are_used_once_their_sources_are_gone(site, grace, merges):
     await site.write("a", "i", key=b"2")
     await site.ns.compact("a", force=True)
     assert await site.read("a") == ("abcdefghi" if merges else "bi")
+
+
+@pytest.mark.parametrize("forgetful", [1, 3])
+@simulated
+async def test_a_source_that_bookies_have_partly_deleted_is_repaired_or_replaced(site, monkeypatch, forgetful):
+    async def listed(self, bookie, real=Replicas.listed, **options):
+        found = await real(self, bookie, **options)
+        if found and self.metadata.ledger_id == source.ledger_id and bookie in source.ensemble_at(0)[:forgetful]:
+            return decode_availability(encode_availability(range(source.last_entry_id)))
+        return found
+
+    await site.ns.enable_merging()
+    await site.write("a", "a", "b", "c", "d")
+    await site.ns.set_policy(StreamPolicy(merging=MergingPolicy(1 << 20, 2, 3600)), "a")
+    first = (await site.ns.info("a")).segments[0]
+    source = await site.bk.get_ledger_metadata(first.ledger_id)
+    await site.back_up()
+    await site.ns.compact("a", force=True)
+    assert (await site.ns.info("a")).segments[0].merged
+    await site.write("a", "e")
+    monkeypatch.setattr(Replicas, "listed", listed)
+    await site.restore()
+    await site.admin.roll_forward()
+    marked = [each.ledger_id async for each in site.cluster.driver("w").underreplication.list()]
+    is_replaced = (await site.ns.info("a")).segments[0].merged is not None
+    assert (marked, is_replaced) == (([], True) if forgetful == 3 else ([source.ledger_id], False))
+    assert await site.read("a") == "abcde"
 
 
 @simulated

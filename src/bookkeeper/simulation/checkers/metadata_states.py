@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from ...errors import CorruptMetadata
 from ...metadata.formats.ledger import parse
@@ -21,6 +22,8 @@ class MetadataChecker:
         self._fail = fail
         self._last: dict[int, tuple[int, LedgerMetadata]] = {}
         self.on_closed: Callable[[LedgerMetadata], None] | None = None
+        self.adopting = False
+        """Set while rolling forward stores a ledger, whose fragments it derives again from the bookies' entries."""
         self.listeners: list[Callable[[LedgerMetadata | None, LedgerMetadata], None]] = []
         """Called with the old and new metadata of each change. The old metadata is None for a new ledger."""
         self.on_moved: Callable[[LedgerMetadata, int, Sequence[BookieId]], None] | None = None
@@ -70,7 +73,8 @@ class MetadataChecker:
         if before is None:
             self._history.removed.discard(ledger_id)
         else:
-            check_step(before, now)
+            adopted = self.adopting and now.closed and not before.closed
+            check_step(replace(before, ensembles={0: before.ensembles[0]}) if adopted else before, now)
         check_shape(now)
         if before is not None and self.on_moved is not None:
             for first in moved_fragments(before, now):

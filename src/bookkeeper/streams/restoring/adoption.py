@@ -82,6 +82,8 @@ class Adoption:
 
     async def _adopt_ledger(self, chain: Chain, segment: SegmentMetadata) -> None:
         ledger_id = segment.stored_ledger_id
+        if ledger_id is not None and chain.has_copies and retained([segment]) and await chain.is_readable(segment):
+            await (await self._ledgers.get(ledger_id)).mark_if_incomplete()
         if ledger_id is None or not (ledger_id in chain.ends or (ledger_id in self._labels and retained([segment]))):
             return
         ledger = await self._ledgers.get(ledger_id)

@@ -150,13 +150,18 @@ class Chain:
             return True
         ledger = await self._ledgers.get(segment.stored_ledger_id)
         last = segment.last_entry if segment.survivors is None else segment.survivors.blocks - 1
-        return ledger.has_all(last) and (ledger.closed or ledger.id in self.ends)
+        return ledger.has_all(max(last, self.ends.get(ledger.id, last))) and (ledger.closed or ledger.id in self.ends)
 
     async def is_gone(self, segment: SegmentMetadata) -> bool:
         """Return whether the segment has a ledger, of which certainly no bookie holds an entry."""
         if segment.stored_ledger_id is None or self._ledgers.may_miss_ledgers:
             return False
         return not (await self._ledgers.get(segment.stored_ledger_id)).held
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether bookies may have begun to delete the sources of a copy."""
+        return bool(self._copies)
 
     def was_emptied(self, segment: SegmentMetadata) -> bool:
         """Return whether a copy's label says that no record of the segment survives compaction."""

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import reduce
-from itertools import product
+from itertools import pairwise, product
 from operator import or_
 from typing import NamedTuple
 
+from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.availability import Availability
 from ...types import BookieId
 
@@ -49,6 +50,27 @@ def _repeated(pattern: int, period: int, length: int) -> int:
     return pattern & (1 << length) - 1
 
 
+def _stripes(size: int, write_quorum: int, count: int) -> list[int]:
+    """Return the entries that belong to each index of an ensemble."""
+    return [
+        _repeated(sum(1 << entry for entry in range(size) if (index - entry) % size < write_quorum), size, count)
+        for index in range(size)
+    ]
+
+
+def named_replicas(held: Holdings, closed: LedgerMetadata) -> tuple[int, set[BookieId]]:
+    """Return the entries that a reader finds through a ledger's metadata, and its bookies that lack some entry."""
+    count, named, incomplete = closed.last_entry_id + 1, 0, set[BookieId]()
+    stripes = _stripes(closed.ensemble_size, closed.write_quorum, count)
+    for first, stop in pairwise([*sorted(closed.ensembles), count]):
+        for bookie, stripe in zip(closed.ensembles[first], stripes, strict=True):
+            wanted = (stripe & (1 << stop) - 1) >> first << first
+            named |= wanted & held.get(bookie, 0)
+            if wanted & ~held.get(bookie, 0):
+                incomplete.add(bookie)
+    return named, incomplete
+
+
 def find_ensembles(
     held: Holdings,
     first_ensemble: Sequence[BookieId],
@@ -57,11 +79,7 @@ def find_ensembles(
     machine_of: Callable[[BookieId], Hashable] = str,
 ) -> tuple[dict[int, tuple[BookieId, ...]], set[BookieId]]:
     """Return the ensembles of the first `count` entries, and their bookies that lack some entry."""
-    ensemble, size = [*first_ensemble], len(first_ensemble)
-    stripes = [
-        _repeated(sum(1 << entry for entry in range(size) if (index - entry) % size < write_quorum), size, count)
-        for index in range(size)
-    ]
+    ensemble, stripes = [*first_ensemble], _stripes(len(first_ensemble), write_quorum, count)
     ensembles, incomplete, start = {}, set[BookieId](), 0
     limit = max(Counter(map(machine_of, ensemble)).values())
     while True:

@@ -37,7 +37,7 @@ from ..errors import CorruptEntryError
 from ..formats.entry import decode_entry
 from ..formats.label import LedgerLabel
 from ..formats.stored import StoredRecords
-from .layout import as_bits, find_ensembles, lowest
+from .layout import as_bits, find_ensembles, lowest, named_replicas
 
 T = TypeVar("T")
 
@@ -180,7 +180,15 @@ class HeldLedger:
         return self.entries.bit_length() - 1
 
     def has_all(self, last: int) -> bool:
-        return lowest(~self.entries) > last
+        """Return whether the entries up to `last` can be read. For a closed ledger, all must be on its own bookies."""
+        if self.stored is None or not self.closed:
+            return lowest(~self.entries) > last
+        return lowest(~named_replicas(self.held, self.stored.value)[0]) > self.stored.value.last_entry_id
+
+    async def mark_if_incomplete(self) -> None:
+        """Mark a closed ledger for repair if some of its bookies lack entries."""
+        if self.stored is not None and self.closed and (lacking := named_replicas(self.held, self.stored.value)[1]):
+            await self._context.driver.underreplication.mark(self.id, sorted(lacking))
 
     async def read(self, entry_id: int) -> Copy | None:
         """Return a verified replica of an entry, or None if there is none."""

@@ -223,8 +223,9 @@ class Restorer:
                 marked = key in store.records(Table.MARKS)
                 check = partial(check_adopted, self._sim.tap.promises, self._nemesis.damaged, marked=marked)
                 self._sim.metadata.on_closed = None if int(key) in deleted else check
+                self._sim.metadata.adopting = True
             checkers(topic, key, record)
-            self._sim.metadata.on_closed = on_closed
+            self._sim.metadata.on_closed, self._sim.metadata.adopting = on_closed, False
             if key.endswith("/roll-forward/state") and record is not None and b'"done":true' in record.data:
                 store.on_change = checkers
                 self._rolled_forward(lines, deleted)
