@@ -10,6 +10,7 @@ from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.records.store import Table
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
+from bookkeeper.streams import clock
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.topics.transactions import coordinator, rules
 from bookkeeper.streams.topics.upgrade import upgrade_namespace
@@ -183,6 +184,21 @@ async def test_an_abandoned_transaction_ends(k, broker, by_command):
     await k.brokers.start()
     assert (await p.end(True), await read(k), await k.committed()) == (Code.PRODUCER_FENCED, "a", -1)
     assert await p.initialise() is Code.NONE
+
+
+@simulated()
+async def test_maintenance_ends_a_transaction_that_began_while_the_time_was_unknown(k, monkeypatch):
+    await k.create()
+    p = await producer(k, timeout_ms=20_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(clock.ClusterClock, "cached", lambda _: clock.UNKNOWN)
+        await send(p, "x")
+        k.brokers.kill("k1")
+    k.sim.cluster.expire_session("k1")
+    for _ in range(2):
+        await asyncio.sleep(25)
+        await k.ns.maintain()
+    assert await k.ns.transactions.list() == []
 
 
 @simulated()

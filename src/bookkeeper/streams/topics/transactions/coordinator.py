@@ -175,12 +175,14 @@ class TransactionCoordinator:
     async def abort_overdue(self) -> None:
         """Abort the transactions that have exceeded their timeout by the cluster's clock, or by the monotonic one."""
         await self.start()
-        for each in self.unfinished:
+        now = self._context.ledgers.clock.cached()
+        for each in (each for each in self.unfinished if each.state is State.OPEN):
             seen_ms = (self._now() - self._unfinished[each.name][0]) * 1000
-            age_ms = max(seen_ms, self._context.ledgers.clock.cached().earliest - each.time_ms)
-            if each.state is State.OPEN and age_ms > each.timeout_ms:
+            if max(seen_ms, now.earliest - each.time_ms) > each.timeout_ms:
                 log.warning("aborting the transaction of %r after its timeout of %d ms", each.name, each.timeout_ms)
                 self.abort(each.name)
+            elif now.is_future(each.time_ms):  # it began while the time was unknown
+                self._store(each._replace(time_ms=now.latest))
 
     async def expire(self, expiration_ms: int) -> None:
         """Forget long unused ids, and delete the notices of idle producers."""
