@@ -41,6 +41,7 @@ def checkout(text: str) -> Path:
 OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "pairs": (count, "measurements of each side"),
     "seconds": (positive, "duration of a measurement"),
+    "minutes": (positive, "duration of the transactions on etcd"),
     "warm": (positive, "minimum warm-up of a JVM, in seconds"),
     "peers": (str, "versions of Apache BookKeeper"),
     "preload": (int, "entries that each bookie holds beforehand"),
@@ -101,8 +102,8 @@ CASES = {
     "kafka": Case("kafka.protocol", "our broker against Apache Kafka", {"pairs": 2, "seconds": 15.0, "warm": 150.0}),
     "broker": Case(
         "kafka.broker",
-        "our broker with ACLs, compaction and many partitions",
-        {"pairs": 2, "seconds": 4.0, "scale": 1.0},
+        "our broker with ACLs, compaction, many partitions and transactions",
+        {"pairs": 2, "seconds": 4.0, "scale": 1.0, "minutes": 20.0, "baseline": None},
     ),
     "topics": Case("connector.topics", "the Spark connector against Spark's for Kafka", {"pairs": 3, "scale": 1.0}),
     "table": Case("connector.table", "CPU time, bytes and memory of the job to-table", {"pairs": 3, "scale": 1.0}),

@@ -1,4 +1,4 @@
-"""Our broker with 1,000 ACLs, during a compaction, and with 1,000 partitions."""
+"""Our broker with 1,000 ACLs, a compaction, 1,000 partitions or many transactions, and against a baseline."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions
 
 import bookkeeper
+from bookkeeper.broker import BrokerConfiguration
+from bookkeeper.cli.latency import Latencies
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
 
 from .. import meter
+from ..programs.kafka_client import TRANSACTION_PARTITIONS, Work, commit_steadily, transactional_producer
 from ..results import Figures
 from ..run import Run
-from ..servers import Process, http
+from ..servers import Cluster, Process, http
 from . import topics
-from .protocol import WORKLOADS, Endpoint, our_cluster
+from .protocol import WORKLOADS, Endpoint, cluster_with_transactions, our_cluster
 
 ACLS = 1000
 CLIENT = "User:ANONYMOUS"
@@ -37,6 +40,8 @@ SETTLE_SECONDS = 11.0
 """Longer than the bookies' checkpoint interval, so that flushing the filled topic falls into neither measurement."""
 
 PARTITIONS, STALLED_CONSUMERS, BACKLOG_BYTES = 1000, 50, 200 << 20
+
+TRANSACTIONAL_PRODUCERS, ETCD_SAMPLES = 50, 10
 
 
 async def _store_acls(uri: str) -> None:
@@ -163,4 +168,61 @@ def partitions(run: Run) -> None:
     record("A successor that has stored a record in each partition", second)
 
 
-PARTS = {"ACLs": acls, "compaction": compaction, "partitions": partitions}
+def _etcd_megabytes(cluster: Cluster) -> Figures:
+    assert cluster.store.server is not None
+    metrics = dict(
+        re.findall(r"^etcd_mvcc_db_total_size_(\w+) (\S+)$", http(cluster.store.server.port, "/metrics"), re.M)
+    )
+    return {"etcd's file MB": float(metrics["in_bytes"]) / 1e6, "in use MB": float(metrics["in_use_in_bytes"]) / 1e6}
+
+
+def transactions_on_etcd(run: Run) -> None:
+    """Record etcd's size while each producer commits every 100 ms, or as often as it can.
+
+    etcd keeps between five and ten minutes of history, so its file can level off only after ten.
+    """
+    cluster, minutes = cluster_with_transactions(run, "etcd"), run.options.minutes / ETCD_SAMPLES
+    _, servers = run.hold(cluster.broker())
+    topics.create(servers, "transactions", TRANSACTION_PARTITIONS)
+    work = Work(servers, "transactions", 100, 60 * minutes, False)
+    producers = [transactional_producer(work, number) for number in range(run.scaled(TRANSACTIONAL_PRODUCERS, 2))]
+
+    def commits(producer: Producer) -> int:
+        commit_steadily(work, producer, work.seconds, latency := Latencies())
+        return latency.count
+
+    with ThreadPoolExecutor(len(producers)) as threads:
+        for sample in range(1, ETCD_SAMPLES + 1):
+            began, committed = time.perf_counter(), sum(threads.map(commits, producers))
+            figures = {"commits/s": committed / (time.perf_counter() - began)} | _etcd_megabytes(cluster)
+            run.record(f"{len(producers)} transactional producers, after {sample * minutes:.3g} minutes", figures)
+
+
+def against_baseline(run: Run) -> None:
+    """Produce and Fetch without transactions. Each checkout has its own cluster. The CPU time is the broker's alone."""
+    if run.options.baseline is None:
+        run.results.notes.append("Without `--baseline`, Produce and Fetch were not compared with another checkout.")
+        return
+    endpoints = {}
+    for system in run.checkouts:
+        broker, servers = run.hold(our_cluster(run, system).broker())
+        endpoints[system.name] = Endpoint(servers, [broker.pid], cached_bytes=BrokerConfiguration().tail_cache_bytes)
+    for row in (
+        "Produce in batches, 100 B",
+        "Produce one record at a time",
+        "Producer to consumer at 1,000/s",
+        "Consume at the tail, 100 B",
+        "Consume a backlog, 100 B",
+    ):
+        arguments = (*WORKLOADS[row], run.options.seconds)
+        sides = {name: partial(each.measure, *arguments) for name, each in endpoints.items()}
+        run.compare(f"{row}, against the baseline", sides)
+
+
+PARTS = {
+    "ACLs": acls,
+    "compaction": compaction,
+    "partitions": partitions,
+    "transactions on etcd": transactions_on_etcd,
+    "baseline": against_baseline,
+}

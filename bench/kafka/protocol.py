@@ -5,6 +5,7 @@ Our broker has three bookies and SQLite. The servers' CPU time includes the book
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -12,11 +13,12 @@ from functools import partial
 from itertools import count, repeat
 
 from bookkeeper.broker import BrokerConfiguration
+from bookkeeper.metadata.format_level import mark_new_cluster
 
 from .. import meter
 from ..results import Figures
 from ..run import Run
-from ..servers import OURS, SMALL_CACHES, Cluster, System
+from ..servers import OURS, SMALL_CACHES, Cluster, System, connected
 from . import apache, topics
 
 FILLER_BYTES = 900_000
@@ -53,7 +55,7 @@ class Endpoint:
     def run_client(self, workload: str, topic: str, size: int = 100, seconds: float = 0) -> Figures:
         before, words = meter.cpu_seconds(*self.pids), (workload, self.servers, topic, size, seconds, self.synced)
         found = OURS.run("bench.programs.kafka_client", *words).json()
-        speed = {"p50 ms": found["p50_ms"]} if "p50_ms" in found else {"records/s": found["rate"]}
+        speed = {figure: found[key] for key, figure in (("rate", "records/s"), ("p50_ms", "p50 ms")) if key in found}
         return speed | {"servers' CPU µs": (meter.cpu_seconds(*self.pids) - before) / found["total"] * 1e6}
 
 
@@ -61,8 +63,20 @@ def our_cluster(run: Run, system: System = OURS, store: str = "sqlite") -> Clust
     return run.hold(Cluster(system, run.directory() / "cluster", store=store, **SMALL_CACHES))
 
 
+def cluster_with_transactions(run: Run, store: str = "sqlite") -> Cluster:
+    """Return a cluster with this release's formats. The others lack them, so that any baseline can use them."""
+
+    async def mark() -> None:
+        async with connected(cluster.uri) as driver:
+            await mark_new_cluster(driver)
+
+    cluster = our_cluster(run, store=store)
+    asyncio.run(mark())
+    return cluster
+
+
 def _endpoints(run: Run) -> dict[str, Endpoint]:
-    cluster = our_cluster(run)
+    cluster = cluster_with_transactions(run)
     broker, servers = run.hold(cluster.broker())
     ours = Endpoint(servers, [broker.pid, *cluster.pids], cached_bytes=BrokerConfiguration().tail_cache_bytes)
     kafka = Endpoint(*run.hold(apache.brokers(run.directory())), synced=True)
@@ -77,6 +91,20 @@ def compare(row: str, workload: str, size: int, run: Run) -> None:
     run.compare(row, {name: partial(each.measure, workload, size, run.options.seconds) for name, each in sides})
 
 
+def _warm_transactions(run: Run) -> None:
+    for workload in TRANSACTIONS.values():
+        run.shared(_endpoints)["Kafka, synced"].measure(workload, 100, run.options.warm / len(TRANSACTIONS))
+
+
+def compare_transactions(row: str, run: Run) -> None:
+    run.shared(_warm_transactions)
+    compare(row, TRANSACTIONS[row], 100, run)
+
+
+TRANSACTIONS = {
+    "Transactions of 100 ms over six partitions, 100 B; latency of the commit": "transact",
+    "Transactions of six records every 100 ms; latency from the first record": "small transactions",
+}
 WORKLOADS = {
     "Produce in batches, 100 B": ("write", 100),
     "Produce in batches, 1 KB": ("write", 1024),
@@ -87,3 +115,4 @@ WORKLOADS = {
     "Consume a backlog, 1 KB": ("read", 1024),
 }
 PARTS = {row: partial(compare, row, *workload) for row, workload in WORKLOADS.items()}
+PARTS |= {row: partial(compare_transactions, row) for row in TRANSACTIONS}

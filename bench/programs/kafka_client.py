@@ -1,5 +1,6 @@
-"""A Kafka client on one partition, which prints its figures as JSON. Takes the workload and the fields of `Work`.
+"""A Kafka client that prints its figures as JSON. Takes the workload and the fields of `Work`.
 
+Transactions span six partitions, and the other workloads use one.
 Producers wait for all in-sync replicas. Those that batch are idempotent and linger for up to 5 ms.
 """
 
@@ -15,16 +16,20 @@ from collections import deque
 from typing import NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from bookkeeper.cli.latency import Latencies
 
 AT_ONCE = 1000
 WARM_SECONDS = 1.0
 TAIL_RATE = 1000
+BATCHING = {"linger.ms": 5, "batch.size": 1_000_000, "queue.buffering.max.messages": 200_000}
+
+TRANSACTION_PARTITIONS, COMMIT_SECONDS, TIMEOUT_SECONDS = 6, 0.1, 300
+TRANSACTION_LOG = "__transaction_state"
 
 Found = dict[str, float]
-"""Has `total`, the number of records including the warm-up, and `rate` or the latencies."""
+"""Has `total`, the number of records including the warm-up, and `rate`, the latencies or both."""
 
 
 class Work(NamedTuple):
@@ -35,9 +40,9 @@ class Work(NamedTuple):
     synced: bool
 
 
-def create_topic(work: Work) -> None:
+def create_topic(work: Work, partitions: int) -> None:
     admin = AdminClient({"bootstrap.servers": work.servers})
-    topic = NewTopic(work.topic, 1, 3, config={"flush.messages": "1"} if work.synced else {})
+    topic = NewTopic(work.topic, partitions, 3, config={"flush.messages": "1"} if work.synced else {})
     for attempts_left in reversed(range(20)):  # Kafka's brokers register one after the other
         try:
             admin.create_topics([topic])[work.topic].result(30)
@@ -50,8 +55,7 @@ def create_topic(work: Work) -> None:
 
 def write(work: Work) -> Found:
     failed: list[object] = []
-    batching = {"linger.ms": 5, "batch.size": 1_000_000, "queue.buffering.max.messages": 200_000}
-    producer = Producer({"bootstrap.servers": work.servers, "enable.idempotence": True, **batching})
+    producer = Producer({"bootstrap.servers": work.servers, "enable.idempotence": True, **BATCHING})
     body, total = os.urandom(work.size), 0
 
     def done(error: object, _: object) -> None:
@@ -149,14 +153,71 @@ async def tail(work: Work) -> Found:
     return {**latency.summary(), "total": total}
 
 
+def transactional_producer(work: Work, number: int = 0) -> Producer:
+    """Return an initialised producer. Kafka's log of transactions is then synced like the topic."""
+    producer = Producer({"bootstrap.servers": work.servers, "transactional.id": f"{work.topic}-{number}", **BATCHING})
+    producer.init_transactions(TIMEOUT_SECONDS)
+    producer.list_topics(work.topic, TIMEOUT_SECONDS)
+    admin = AdminClient({"bootstrap.servers": work.servers})
+    if TRANSACTION_LOG in admin.list_topics(timeout=TIMEOUT_SECONDS).topics:
+        operation = AlterConfigOpType.SET if work.synced else AlterConfigOpType.DELETE
+        entry = ConfigEntry("flush.messages", "1", incremental_operation=operation)
+        resource = ConfigResource("topic", TRANSACTION_LOG, incremental_configs=[entry])
+        admin.incremental_alter_configs([resource])[resource].result(TIMEOUT_SECONDS)
+    return producer
+
+
+def transact(work: Work) -> Found:
+    """Produce as fast as possible, and commit after 100 ms. A commit's latency excludes the wait for its records."""
+    producer, body, total = transactional_producer(work), os.urandom(work.size), 0
+    for seconds in (WARM_SECONDS, work.seconds):
+        count, began, latency = 0, time.perf_counter(), Latencies()
+        while (opened := time.perf_counter()) - began < seconds:
+            producer.begin_transaction()
+            while time.perf_counter() - opened < COMMIT_SECONDS:
+                try:
+                    for _ in range(AT_ONCE):
+                        producer.produce(work.topic, body, partition=count % TRANSACTION_PARTITIONS)
+                        count += 1
+                    producer.poll(0)
+                except BufferError:
+                    producer.poll(0.01)
+            producer.flush()
+            flushed = time.perf_counter()
+            producer.commit_transaction(TIMEOUT_SECONDS)  # fails if any record did
+            latency.record(time.perf_counter() - flushed)
+        took, total = time.perf_counter() - began, total + count
+    return {**latency.summary(), "rate": count / took, "total": total}
+
+
+def commit_steadily(work: Work, producer: Producer, seconds: float, latency: Latencies) -> None:
+    """Every 100 ms, commit a record in each partition, and record the duration of that whole transaction."""
+    body, end = os.urandom(work.size), time.perf_counter() + seconds
+    while (opened := time.perf_counter()) < end:
+        producer.begin_transaction()
+        for partition in range(TRANSACTION_PARTITIONS):
+            producer.produce(work.topic, body, partition=partition)
+        producer.commit_transaction(TIMEOUT_SECONDS)
+        latency.record(took := time.perf_counter() - opened)
+        time.sleep(max(COMMIT_SECONDS - took, 0))
+
+
+def small_transactions(work: Work) -> Found:
+    producer, warm, latency = transactional_producer(work), Latencies(), Latencies()
+    commit_steadily(work, producer, WARM_SECONDS, warm)
+    commit_steadily(work, producer, work.seconds, latency)
+    return {**latency.summary(), "total": (warm.count + latency.count) * TRANSACTION_PARTITIONS}
+
+
 WORKLOADS = {"write": write, "read": read, "follow": follow, "alone": alone, "tail": lambda w: asyncio.run(tail(w))}
+TRANSACTIONAL = {"transact": transact, "small transactions": small_transactions}
 
 
 def main(workload: str, servers: str, topic: str, size: str, seconds: str, synced: str) -> None:
     work = Work(servers, topic, int(size), float(seconds), synced == "True")
     if workload != "read":
-        create_topic(work)
-    print(json.dumps(WORKLOADS[workload](work)))
+        create_topic(work, TRANSACTION_PARTITIONS if workload in TRANSACTIONAL else 1)
+    print(json.dumps((WORKLOADS | TRANSACTIONAL)[workload](work)))
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ ARGUMENTS = {
     "compaction": "--scale 0.002",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
     "kafka": f"{SHORT} --warm 2",
-    "broker": f"{SHORT} --scale 0.02",
+    "broker": f"{SHORT} --scale 0.02 --minutes 0.05 {BASELINE}",
     "topics": "--pairs 1 --scale 0.001 --only read",
     "table": "--pairs 1 --scale 0.001",
     "ingest": "--pairs 1 --mb 1 2",
