@@ -18,7 +18,7 @@ async def test_no_acknowledged_record_is_lost_duplicated_or_reordered(store, tmp
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("application", "store"), zip(APPLICATIONS, STORES, strict=True))
+@pytest.mark.parametrize(("application", "store"), [*zip(APPLICATIONS, STORES, strict=True)])
 async def test_an_application_has_exact_results_while_everything_is_killed(application, store, tmp_path):
     if store == "etcd":
         require("etcd")
