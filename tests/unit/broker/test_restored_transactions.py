@@ -13,6 +13,7 @@ from bookkeeper.errors import StreamStateError
 from bookkeeper.metadata.formats.backup import BackupError, Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
+from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.names.namespaces import bind
@@ -21,7 +22,7 @@ from bookkeeper.streams.topics.groups import StoredGroup, encode_change, removal
 from bookkeeper.streams.topics.partition_writer import GroupLogWriter
 
 from .rig import CLIENT, simulated
-from .test_transactions import end, producer, read, send
+from .test_transactions import end, fetched, producer, read, send
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +81,23 @@ async def test_aborts_stay_hidden_after_the_log_has_dropped_their_records(k, bac
     report = await lose_store(k, backup)
     assert [each.name for each in report.streams if each.gaps] == [LOG]
     assert (await read(k), await k.committed()) == ("ab", 2)
+
+
+@simulated()
+async def test_a_failed_batch_that_a_restore_finds_on_the_bookies_stays_aborted(k):
+    await k.create()
+    await transact(p := await producer(k), "a")
+    backup = await back_up(k)
+    await send(p, "x")
+    for bookie in k.sim.cluster.names:
+        k.sim.mute(bookie, "k1", True)
+    failed = await k.client.produce("t", 0, p.batch("t", 0, [KafkaRecord(b"y")]), p.name)
+    k.sim.world.heal()
+    assert failed["error_code"]
+    await producer(k)
+    assert await fetched(k, committed=False) == "ax"
+    await lose_store(k, backup)
+    assert (await read(k), await fetched(k, committed=False)) == ("a", "axy")
 
 
 @pytest.mark.parametrize("replaced", [True, False])

@@ -7,19 +7,21 @@ is done, so any process can do it without their locks.
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
 
 from ....errors import RecordChanged, RecordExists
 from ....metadata.tree import Check, Create
 from ...dlsn import DLSN
 from ...formats.segment import Truncation
-from ...formats.transactions import Participant, Transaction
+from ...formats.transactions import GROUP, Participant, Transaction, TransactionKey, stamp
 from ...operations import Streams
 from ...stream import Stream
 from ...transactions.index import Bitmaps
 from ...transactions.notices import COMPLETE, NOTICE
 from ..catalog import Topics
 from ..groups import Change, apply_transactions, read_changes
+from ..offsets import epoch_of
 from ..topic import OFFSETS_TOPIC
 from .aborts import Aborts, stream_of
 from .carried import aborted_in
@@ -30,6 +32,14 @@ BACKUP_SEGMENTS = 32
 much of the truncated log is read."""
 
 
+@dataclass(slots=True)
+class _Aborted:
+    """The aborted records and transactions that the logs name for one partition."""
+
+    pages: Bitmaps = field(default_factory=dict)
+    keys: set[TransactionKey] = field(default_factory=set)
+
+
 async def complete_notices(namespace: Streams) -> None:
     """Make the notices complete unless they are."""
     tree, notices, catalog = namespace.context.tree, namespace.context.notices, Topics(namespace)
@@ -37,15 +47,16 @@ async def complete_notices(namespace: Streams) -> None:
         return
     await namespace.context.gate.enter()
     logs = (await catalog.stored()).get(OFFSETS_TOPIC)
-    hidden: dict[Participant, Bitmaps] = defaultdict(dict)
-    found = [each for name in (logs.streams if logs else ()) for each in await _read_log(namespace, name, hidden)]
+    aborts: dict[Participant, _Aborted] = defaultdict(_Aborted)
+    found = [each for name in (logs.streams if logs else ()) for each in await _read_log(namespace, name, aborts)]
     for directory in (notices.directory, Aborts(namespace).directory):
         await tree.make(directory)
     if (root := await tree.get(notices.root, fresh=True)) is None or root.data == COMPLETE:
         return
-    for partition, pages in hidden.items():
-        if (stream := await stream_of(namespace, catalog, partition)) is not None:
-            await stream.history.decisions.index.merge(pages)
+    for partition, aborted in aborts.items():
+        if partition.partition != GROUP and (stream := await stream_of(namespace, catalog, partition)) is not None:
+            await stream.history.decisions.index.merge(aborted.pages)
+            await _hide_revived(stream, aborted.keys)
     with suppress(RecordChanged):  # another process has finished
         for each in (each for each in found if each.is_unfinished):
             with suppress(RecordExists):
@@ -54,14 +65,33 @@ async def complete_notices(namespace: Streams) -> None:
         await tree.write(notices.root, COMPLETE, root.version)
 
 
-async def _read_log(namespace: Streams, name: str, hidden: dict[Participant, Bitmaps]) -> list[Transaction]:
-    """Return a log's transactional ids, and add its aborted records to `hidden`."""
+async def _hide_revived(stream: Stream, aborted: set[TransactionKey]) -> None:
+    """Hide the batches that bookies hold although their append had failed. Rolling forward includes those at the end
+    of a partition, which is the last segment of its record epoch."""
+    decisions, segments = stream.history.decisions, await stream.history.segments()
+    ends = {epoch_of(each.ledger_id): each for each in segments if each.completed and each.transactional}
+    for last in [*ends.values()][-2:] if aborted else ():  # it may have been written since the restore
+        revived, end = [], stamp(last, last.sequence_id + last.records)
+        async with aclosing(decisions.batches(last.sequence_id, DLSN(0, 0, 0))) as batches:
+            async for key, stamps in batches:
+                if stamps.start >= end:
+                    break
+                if key in aborted:
+                    revived.append(stamps)
+        await decisions.index.add(revived)
+
+
+async def _read_log(namespace: Streams, name: str, aborts: dict[Participant, _Aborted]) -> list[Transaction]:
+    """Return a log's transactional ids, and add its aborts to `aborts`."""
     transactions: dict[str, Transaction] = {}
 
     def apply(change: Change) -> None:
         apply_transactions(transactions, change)
+        for each in map(Transaction.from_row, change.get("transactions", ())):
+            for partition in each.participants if each.is_aborting else ():
+                aborts[partition].keys.add(each.key)
         for partition, pages in aborted_in(change):
-            known = hidden[partition]
+            known = aborts[partition].pages
             known |= {number: bits | known.get(number, 0) for number, bits in pages.items()}
 
     segments = await (await Stream.load(namespace.context, name)).history.segments()
