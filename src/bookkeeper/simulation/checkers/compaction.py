@@ -130,7 +130,8 @@ class CompactionChecker:
                     self._complete(log, segment)
                 self._remove(log, segment)
                 is_gone = segment.stored_ledger_id is not None and (fills_gap or is_deleted(segment.stored_ledger_id))
-                if is_gone and segment.completed and segment.number < old.first_retained and retained([segment]):
+                was_completed = old.segments.get(segment.number, segment).completed  # else it was removed as empty
+                if is_gone and was_completed and segment.number < old.first_retained and retained([segment]):
                     log.undone_truncation = segment.following
             log.completed_at, log.ledger_ids = log.completed_at | old.completed_at, old.ledger_ids
             same = dict(log.rows().items() & old.rows().items())  # a later segment may have reused an open one's offset

@@ -23,7 +23,16 @@ from dataclasses import dataclass
 from ....broker.errors import Code
 from ....broker.network.messages import Message
 from ...checkers.history import Violation
-from .client import RETRIABLE, Address, KafkaClient, KafkaRecord, encode_batch, produce_request, produce_result
+from .client import (
+    RETRIABLE,
+    Address,
+    Connection,
+    KafkaClient,
+    KafkaRecord,
+    encode_batch,
+    produce_request,
+    produce_result,
+)
 
 MAX_IN_FLIGHT = 5
 RETRIED = RETRIABLE | {Code.UNKNOWN_TOPIC_OR_PARTITION, Code.CORRUPT_MESSAGE}
@@ -108,6 +117,7 @@ class SimulatedProducer:
         """Send the batches that the rules allow, and return whether all succeeded. Raises `Violation`."""
         window = self.pending[:1] if self.java and any(each.attempts for each in self.pending[1:]) else self.pending[:]
         in_flight: list[asyncio.Future[Message]] = []
+        connection: Connection | None = None
         if self._leader is None:
             await self._refresh()
         try:
@@ -118,7 +128,9 @@ class SimulatedProducer:
                         await self._refresh()
                 if any(each.done() and each.exception() for each in in_flight) or self._leader is None:
                     break
-                connection = await self._client.connect(self._leader)
+                former, connection = connection, await self._client.connect(self._leader)
+                if not self.java and former not in (None, connection):
+                    break  # it handles a connection's responses before it learns that the connection has ended
                 data = encode_batch(batch.records, (self._id, self._epoch, batch.sequence))
                 in_flight.append(connection.send("Produce", **produce_request(*self._target, data)))
                 batch.attempts += 1
