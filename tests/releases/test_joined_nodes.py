@@ -1,0 +1,41 @@
+"""The nodes of `joined.py` serve their clients' profiles and keep their transactions, also after a restore."""
+
+import shutil
+
+import confluent_kafka as ck
+import pytest
+
+from tests.chaos.process import PATIENCE
+from tests.support.programs import require
+
+from . import joined
+from .archives import archives, case
+from .cluster import ROOT
+from .joined import COMMITTED, JOIN
+from .operated import command
+from .test_stored_clusters import payloads
+
+pytestmark = [
+    pytest.mark.parametrize("archive", [case(each, long=True) for each in archives("joined")]),
+    pytest.mark.usefixtures("unpacked"),
+]
+
+
+@pytest.mark.parametrize("restores", [False, True])
+def test_only_committed_records_and_offsets_are_served(restores):
+    require("etcd")
+    if restores:
+        shutil.rmtree("etcd")
+        command("cluster", "recover", "--force", "--dir", ROOT, "--backup", "early.backup", *JOIN)
+    with joined.running(), joined.consuming() as consumer:
+        joined.begin("teller", b"new", 5).abort_transaction(PATIENCE)
+        ck.Producer(joined.client_settings(transactional_id="abandoned")).init_transactions(PATIENCE)
+        [committed] = consumer.committed([ck.TopicPartition("transfers", 0)], PATIENCE)
+        assert committed.offset == 3
+        joined.begin("teller", b"last", 5).commit_transaction(PATIENCE)
+        consumer.assign([ck.TopicPartition("transfers", 0, 0)])
+        assert [consumer.poll(PATIENCE).value() for _ in range(3)] == [*COMMITTED, b"last"]
+        with joined.open_namespace() as namespace:
+            assert [each.value for each in namespace.topics.read("transfers", "earliest")] == [*COMMITTED, b"last"]
+            assert joined.publish(namespace).already
+            assert payloads(namespace, "published") == [b"row"]
