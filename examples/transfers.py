@@ -4,7 +4,8 @@
     bookkeeper spark to-table postings /tmp/postings
 
 Each transfer is a debit and a credit in the topic `postings`. Every fifth is declined after its debit, and aborted. The
-number of the next transfer is committed in the same transaction, in a group's offset metadata.
+number of the next transfer is committed in the same transaction, in a group's offset metadata. The group
+consumes nothing, so its lag has no meaning.
 """
 
 import argparse

@@ -7,8 +7,11 @@ import sys
 import aiokafka
 import confluent_kafka as ck
 import pytest
+from typer.testing import CliRunner
 
 import bookkeeper.spark
+import bookkeeper.sync
+from bookkeeper.cli.app import app
 from bookkeeper.testing import EmbeddedCluster
 from tests.support import tables
 from tests.support.references import ROOT
@@ -38,6 +41,27 @@ def test_the_examples_table_has_exactly_the_committed_transfers(cluster, servers
     last = subprocess.run(command, stderr=subprocess.PIPE, text=True, timeout=300)
     assert (last.returncode, last.stderr) == (0, "")
     assert update_table() == expected
+
+
+def test_commands_and_jobs_name_the_transaction_at_which_they_stop(cluster, servers, name, tmp_path, caplog):
+    uri, producer = (
+        f"distributedlog-{cluster.uri}?namespace=/streams",
+        ck.Producer({"bootstrap.servers": servers, "transactional.id": name}),
+    )
+    producer.init_transactions(120)
+    producer.begin_transaction()
+    producer.produce(name, b"{}", partition=0)
+    assert not producer.flush(120)
+    with bookkeeper.sync.open_namespace(uri) as namespace:
+        namespace.recover(f"{name}/0")
+    for command in ("consume", "info"):
+        done = CliRunner().invoke(app, ["topic", command, name, "--uri", cluster.uri])
+        assert f"wait for 1 unfinished transaction, the oldest of {name!r}" in " ".join(done.stderr.split())
+    bookkeeper.spark.to_table(None, uri, name, str(tmp_path / "table"))
+    bookkeeper.spark.offload(None, uri, str(tmp_path / "files"), stream=f"{name}/0")
+    assert "from offset 0 on wait for an open transaction" in caplog.text
+    assert "segment 1 has an open transaction" in caplog.text
+    producer.abort_transaction(120)
 
 
 async def test_python_clients_reach_the_end_behind_aborted_records(servers, name):

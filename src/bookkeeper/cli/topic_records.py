@@ -32,6 +32,7 @@ from .session import Stop, stoppable
 from .stream.append import Encoder, KeyOptions, open_input, read_lines
 from .stream.common import NamespaceOptions
 from .stream.read import CountOption, KeysOption, LinesOption, TombstonesOption
+from .transactions import note_open_transactions
 
 TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
 
@@ -87,6 +88,8 @@ def consume(name: TopicName, at: NamespaceOptions, options: ConsumeOptions, sche
                 printing.result()
             except BrokenPipeError:  # the pipe was closed, as by `head`
                 sys.stdout = None
+            if not (options.follow or options.count):
+                await note_open_transactions(namespace, name)
             return 0
 
     with closing(display):

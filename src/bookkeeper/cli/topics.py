@@ -41,6 +41,7 @@ from .output import (
 from .stream.common import NamespaceOptions, print_rows
 from .stream.space import MEASURE_SECONDS, explain_space, reasons_text, size_text, space_text
 from .topic_records import TopicName, consume, produce
+from .transactions import note_open_transactions
 
 topic_app = Commands("Manage, read and write Kafka topics.")
 group_app = Commands("List, inspect, reset and delete Kafka consumer groups.")
@@ -156,6 +157,7 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     topic, rows = info.topic, [asdict(each) for each in info.partitions]
 
     async def details(namespace: Namespace, _: Runtime) -> tuple[Usage, list[Setting], dict[str, Any]]:
+        await note_open_transactions(namespace, name)
         more = {
             "effective_configs": await namespace.topics.configs(name),
             "subscribers": list(await topic_subscribers(namespace, name)),

@@ -6,11 +6,22 @@ from typing import Annotated
 
 import typer
 
+from .. import Namespace
 from .options import Commands, ForceOption, JsonOption
-from .output import confirm, fail, print_notice
+from .output import confirm, counted, fail, print_notice
 from .stream.common import NamespaceOptions, print_rows
 
 app = Commands("List and abort Kafka's unfinished transactions.")
+
+
+async def note_open_transactions(namespace: Namespace, topic: str) -> None:
+    """Say so if a topic has records that readers do not get yet."""
+    listed = await namespace.transactions.list()
+    if open_ones := [each for each in listed if any(one.rpartition("/")[0] == topic for one in each.partitions)]:
+        print_notice(
+            f"readers of {topic} wait for {counted(len(open_ones), 'unfinished transaction')}, the oldest of "
+            f"{open_ones[0].transactional_id!r}; see `bookkeeper transaction list`"
+        )
 
 
 @app.command("list")
@@ -37,7 +48,7 @@ def abort(
     at: NamespaceOptions,
     force: ForceOption = False,
 ) -> None:
-    """Abort an open transaction before its timeout. Its records and offsets are discarded, and its commit fails."""
+    """Abort an open transaction early. Its records and offsets are discarded, and its producer is fenced."""
     if all(each.transactional_id != name for each in at.run(lambda namespace, _: namespace.transactions.list())):
         fail(f"{name!r} has no open transaction: see `bookkeeper transaction list`")
     confirm(f"Discard the uncommitted records of {name!r} in {at.target()}?", force)

@@ -90,6 +90,8 @@ async def _oldest_transaction(namespace: Namespace) -> list[Finding]:
         f"the transaction of {first.transactional_id!r} in {namespace.path} has been {first.state} for "
         f"{first.age:.0f} s, and readers of {examples([*first.partitions, *first.groups])} wait for it"
     )
+    if len(old) > 1:
+        what += f"; {_command('transaction list', namespace.path)} shows {len(old) - 1:,} more"
     if first.state == "open":
         abort = _command(f"transaction abort {shlex.quote(first.transactional_id)}", namespace.path)
         advice = f"its timeout is {first.timeout:.0f} s; if its producer will not commit it, run {abort}"

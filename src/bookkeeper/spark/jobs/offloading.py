@@ -240,11 +240,19 @@ async def _is_compacted(namespace: Namespace, name: str) -> bool:
     return await (await Stream.load(namespace.context, name)).may_be_compacted()
 
 
+async def _decided_segments(stream: Stream) -> Sequence[SegmentMetadata]:
+    stored = (await stream.segments.load()).segments
+    if len(decided := await stream.history.decided(stored)) < len(stored):
+        text = "stream %s: segment %d has an open transaction, so it and later ones are not offloaded or counted"
+        log.warning(text, stream.name, stored[len(decided)].number)
+    return decided
+
+
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
     index = namespace.context.offloads(name)
     life = await index.life()
     stream = await Stream.load(namespace.context, name)
-    segments = await stream.history.decided((await stream.segments.load()).segments)
+    segments = await _decided_segments(stream)
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows

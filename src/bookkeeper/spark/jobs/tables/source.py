@@ -14,6 +14,7 @@ from .... import Namespace, StreamSchema
 from ....errors import BookKeeperError
 from ....metadata.walking import gather_bounded
 from ....streams.dlsn import DLSN
+from ....streams.names.windows import NEWEST
 from ....streams.stream import Stream
 from ....streams.topics.catalog import Topics
 from ....streams.topics.topic import is_topic_name
@@ -99,12 +100,16 @@ class Source:
         return End(self._run(self._planner.positions(latest)), now)
 
     async def _wait_until_visible(self, name: str) -> None:
+        stream = await Stream.load(self._namespace.context, name)
         try:
             async with asyncio.timeout(VISIBILITY_SECONDS):
-                await (await Stream.load(self._namespace.context, name)).abandoned().wait_until_visible()
+                await stream.abandoned().wait_until_visible()
         except TimeoutError:
             if not await self._namespace.recover_abandoned(name):
                 log.warning("stream %s: its writer has not flushed the last records, so a later run stores them", name)
+        if undecided := await stream.history.first_undecided(await stream.segments.listed(NEWEST)):
+            text = "stream %s: the records from offset %d on wait for an open transaction, so a later run stores them"
+            log.warning(text, name, undecided.offset)
 
     def initial_offset(self) -> Offset:
         return self._run(self._planner.initial_offset())
