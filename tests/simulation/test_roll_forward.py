@@ -435,6 +435,20 @@ async def test_a_first_segment_that_was_open_in_the_backup_and_is_gone_stops_no_
 
 
 @simulated
+async def test_a_segment_that_was_open_in_the_backup_and_is_gone_can_be_skipped(site):
+    await site.write("a", "a")
+    async with site.ns.open_writer("a") as writer:
+        await writer.append(b"x")
+        await site.back_up()
+    await site.write("a", "b")
+    await site.bk.delete_ledger((await site.ns.info("a")).segments[1].ledger_id)
+    await asyncio.sleep(GC_SECONDS)
+    await site.restore()
+    assert (await site.admin.roll_forward()).streams[0].gaps == ((1, 1),)
+    assert await site.read("a", skip_lost=True) == "ab"
+
+
+@simulated
 async def test_nothing_expires_or_is_compacted_until_the_operator_resumes(site):
     expiring = StreamPolicy(RetentionPolicy(RetentionMode.AUTO, 5.0), codec=Codec.KV1)
     for name, policy in {"a": expiring, "b": StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy())}.items():

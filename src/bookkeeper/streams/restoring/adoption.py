@@ -24,7 +24,7 @@ from ..retention.mark import load_mark
 from ..retention.offloaded import decode_offloaded
 from ..retention.paging import create_pages
 from ..rows.schema import SCHEMA
-from ..segments.ledgers import is_unused
+from ..segments.ledgers import is_unused, stores
 from ..settings import schema_in
 from ..stream import Stream
 from .chain import SEGMENTS_AT_ONCE, Chain
@@ -50,6 +50,7 @@ class Adoption:
             decode_offloaded(each.encode(), one.path) for one in lineage.sightings for each in one.stream.offloads
         )
         self._offloads = {each.segment.ledger_id: each for each in offloads}
+        self._was_open = set(lineage.saved.open_ledgers if lineage.saved else ())
         self.restored: list[SegmentMetadata] = []
         self.gaps: list[tuple[int, int]] = []
         self.unsettled: set[int] = set()
@@ -84,6 +85,8 @@ class Adoption:
         ledger_id = segment.stored_ledger_id
         if ledger_id is not None and chain.has_copies and retained([segment]) and await chain.is_readable(segment):
             await (await self._ledgers.get(ledger_id)).mark_if_incomplete()
+        if ledger_id in self._was_open and await chain.is_gone(segment):  # readers would wait for its recovery
+            await self._stream.context.ledgers.delete(segment.ledger_id, stores(segment))
         if ledger_id is None or not (ledger_id in chain.ends or (ledger_id in self._labels and retained([segment]))):
             return
         ledger = await self._ledgers.get(ledger_id)

@@ -97,9 +97,9 @@ class TransactionAdmin:
 
 async def finish_unattended(namespace: Streams) -> None:
     """Unless a broker runs, publish the decided transactions, and abort the overdue ones."""
+    await complete_notices(namespace)
     if await read_brokers(namespace):
         return
-    await complete_notices(namespace)
     for stream in sorted({await _log_of(namespace, each.name) for each in await _unfinished(namespace)}):
         async with _coordinator(namespace, stream) as coordinator:
             await coordinator.abort_overdue()
