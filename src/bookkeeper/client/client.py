@@ -61,6 +61,7 @@ from ..protocol.messages import (
 )
 from ..runtime import Runtime, TaskScope
 from ..runtime.real import RealRuntime
+from ..runtime.shielding import shielded
 from ..security.profiles import ProfilePath, settings_of
 from ..types import MAX_LEDGER_ID, BookieId, DigestType, LedgerState, Quorums, WriteFlag
 from .arguments import (
@@ -255,7 +256,7 @@ class BookKeeper(HidesInternals, internal="context"):
         self.context.closed = True
         if self._closing is None or self._closing.cancelled():
             self._closing = self._runtime.spawn(self._end(), name="close of the client")
-        await asyncio.shield(self._closing)
+        await shielded(self._closing)
 
     async def _end(self) -> None:
         """Close every component, even if an earlier one fails to close."""
@@ -489,7 +490,7 @@ class BookKeeper(HidesInternals, internal="context"):
         try:
             creating = self._driver.ledgers.start_create(ledger_id, metadata)
             try:
-                outcome = await asyncio.shield(creating)
+                outcome = await shielded(creating)
             except asyncio.CancelledError:
                 if not self.context.closed:
                     self._tasks.spawn(self._remove_orphan(ledger_id, creating), name=f"removal of ledger {ledger_id}")

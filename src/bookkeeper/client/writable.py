@@ -46,6 +46,7 @@ from ..protocol.digest import Digest
 from ..protocol.limits import largest_payload
 from ..protocol.messages import V3, ForceLedgerRequest, Operation
 from ..quorum.ensemble import AskForChange, GiveUp
+from ..runtime.shielding import shielded
 from ..types import BookieId, LedgerState, WriteFlag
 from .adds.active import ActiveWriter
 from .adds.degraded import DegradedWrites, withdraw_mark
@@ -519,7 +520,7 @@ class WritableLedger(
                 raise ClientClosedError(ledger_id=self._ledger_id)
             raise LedgerFencedError("another client is recovering", ledger_id=self._ledger_id)
         try:
-            error = await asyncio.shield(sealing)
+            error = await shielded(sealing)
         except asyncio.CancelledError:
             if sealing.cancelled():  # the client is closing
                 raise ClientClosedError(ledger_id=self._ledger_id) from None

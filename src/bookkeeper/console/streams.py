@@ -16,6 +16,7 @@ from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_n
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
 from ..runtime import TaskScope
+from ..runtime.shielding import shielded
 from ..streams.dlsn import DLSN, position_text
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.stream import Stream
@@ -169,7 +170,7 @@ class Streams:
         task = cache.get(namespace)
         if task is None or (task.done() and (task.exception() or task.result()[0] < now())):
             task = cache[namespace] = self._tasks.spawn(listing(), name=namespace.path)
-        return (await asyncio.shield(task))[1]
+        return (await shielded(task))[1]
 
 
 async def _names(namespace: Namespace) -> list[str]:

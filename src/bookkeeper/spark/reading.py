@@ -26,6 +26,7 @@ from ..client.reads.replicas import Replicas
 from ..errors import BookieRequestError, ClientClosedError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest, digest_for
+from ..runtime.shielding import shielded
 from ..runtime.waiting.rate_limit import RateLimit
 from ..types import BookieId, DigestType
 from .errors import DataLossError, ReplicasUnavailableError
@@ -176,7 +177,7 @@ class RangeReader:
         opening = self._ledgers.get(ledger_id)
         if opening is None:
             opening = self._ledgers[ledger_id] = asyncio.ensure_future(self._open(ledger_id))
-        return await asyncio.shield(opening)
+        return await shielded(opening)
 
     async def _open(self, ledger_id: int) -> _Ledger:
         return _Ledger(self._bk, await self._bk.get_ledger_metadata(ledger_id), self._options, self._tally)

@@ -14,6 +14,7 @@ from ..client.client import BookKeeper
 from ..errors import BookKeeperError
 from ..metadata.roll_forward import RollForwardRecords
 from ..metadata.tree import RecordTree
+from ..runtime.shielding import shielded
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ class RestoreGate:
             return
         if self._attempt is None or self._attempt.done():  # a task, so that a caller's timeout wastes no work
             self._attempt = self._context.tasks.spawn(_outcome(self._roll_forward), name="rolling forward")
-        if (error := await asyncio.shield(self._attempt)) is not None:
+        if (error := await shielded(self._attempt)) is not None:
             raise error
         await self.check()
 

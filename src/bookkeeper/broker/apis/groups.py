@@ -8,6 +8,7 @@ from functools import partial, wraps
 from typing import Any
 
 from ...errors import BookKeeperError
+from ...runtime.shielding import shielded
 from ...streams.formats.transactions import Participant, TransactionKey
 from ...streams.topics.acls import Operation, ResourceType
 from ...streams.topics.groups import (
@@ -271,7 +272,7 @@ class GroupApis:
         group.check_commit(body["member_id"], body["group_instance_id"], generation)
         offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
         if offsets:
-            await asyncio.shield(coordinator.append(commit_change(group_id, offsets, with_epoch)))
+            await shielded(coordinator.append(commit_change(group_id, offsets, with_epoch)))
 
     async def _hold(
         self, request: Request[wire.TxnOffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
@@ -293,7 +294,7 @@ class GroupApis:
         group.check_transaction(body["member_id"], body["group_instance_id"], body["generation_id"])
         offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
         if pending := {(key, partition): (each, partition in with_epoch) for partition, each in offsets.items()}:
-            await asyncio.shield(coordinator.append(pending_change(group_id, pending)))
+            await shielded(coordinator.append(pending_change(group_id, pending)))
 
     def _valid_offsets(
         self, wanted: _Commits, codes: dict[TopicPartition, Code], now_ms: int
@@ -378,7 +379,7 @@ class GroupApis:
         if (subscribed := coordinator.group(group_id).subscriptions()) is None:
             raise KafkaError(Code.NON_EMPTY_GROUP)
         codes = {key: Code.GROUP_SUBSCRIBED_TO_TOPIC for key in wanted if key[0] in subscribed} | codes
-        await asyncio.shield(coordinator.append(removal_change(group_id, [key for key in wanted if key not in codes])))
+        await shielded(coordinator.append(removal_change(group_id, [key for key in wanted if key not in codes])))
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
     # --- administration ---
@@ -440,7 +441,7 @@ class GroupApis:
             coordinator = await self._existing(group_id)
             if coordinator.group(group_id).members:
                 raise KafkaError(Code.NON_EMPTY_GROUP)
-            await asyncio.shield(coordinator.delete(group_id))
+            await shielded(coordinator.delete(group_id))
             return {}
 
         return {"results": await _for_groups(request.body["groups_names"], delete)}

@@ -15,6 +15,7 @@ from typing import Any
 from ... import SegmentLimitError
 from ...errors import BookKeeperError, NotEnoughBookiesError
 from ...runtime import TaskScope
+from ...runtime.shielding import shielded
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
 from ...streams.formats.transactions import GROUP, Transaction, TransactionKey
@@ -122,7 +123,7 @@ class Coordinator:
         if self._writer is None:
             raise KafkaError(Code.NOT_COORDINATOR)
         if self._latest is not None:
-            await asyncio.shield(self._latest)
+            await shielded(self._latest)
 
     def now_ms(self) -> int:
         """Return an upper bound of the time, so that no wrong clock can expire offsets early."""
@@ -172,7 +173,7 @@ class Coordinator:
 
     async def drop_pending(self, group_id: str, key: TransactionKey) -> None:
         """Discard a revoked transaction's offsets. It writes even without any, which fences former coordinators."""
-        await asyncio.shield(self.append(end_change(group_id, key, committed=False)))
+        await shielded(self.append(end_change(group_id, key, committed=False)))
 
     # --- the log ---
 

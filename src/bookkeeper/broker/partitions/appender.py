@@ -7,13 +7,13 @@ taken from it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from ... import EndOfStreamError
 from ...runtime import Runtime
+from ...runtime.shielding import shielded
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.transactions import TransactionKey
@@ -102,7 +102,7 @@ class Appender:
     async def durable(self) -> None:
         """Wait until the batches so far are acknowledged, and this writer is known to be the only one."""
         if self._latest is not None:
-            await asyncio.shield(self._latest)
+            await shielded(self._latest)
         await self.writer.confirm_ownership()
 
     def append(self, batch: ProducedBatch, done: Outcome, serial: int = 0) -> None:

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from ...errors import LedgerExists, MetadataError, RecordRefused, ServiceUnavailable, SessionLost, VersionConflict
 from ...runtime import Runtime, TaskScope
+from ...runtime.shielding import shielded
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..identity import ClusterMismatch, ClusterPin
 from ..versions import ANY
@@ -131,7 +132,7 @@ class StoreClient:
             raise ServiceUnavailable("the metadata driver is closed")
         creating = self.tasks.spawn(self._acquire(name, create), name=name)
         try:
-            return await asyncio.shield(creating)
+            return await shielded(creating)
         except asyncio.CancelledError:
             if creating.cancelled() and not asyncio.current_task().cancelling():  # type: ignore[union-attr]
                 raise SessionLost(f"{name}: the metadata driver was closed") from None

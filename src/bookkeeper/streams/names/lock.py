@@ -24,6 +24,7 @@ from functools import partial
 from ...errors import LockError, MetadataError, NoSuchRecord, NotOwnerError, StreamError
 from ...metadata.tree import Check, EphemeralNode, Operation, RecordTree, Written
 from ...runtime import Runtime, TaskScope
+from ...runtime.shielding import shielded
 from ...runtime.waiting.backoff import Backoff, Pauses
 from .members import Identity, identity, in_order, member_prefix
 
@@ -135,7 +136,7 @@ class LogLock:
             self.state = LockState.RELEASED
         if self._releasing is None:  # in a task, so that a cancelled caller does not leave the lock held
             self._releasing = self._runtime.spawn(self._release(), name="stream-lock:release")
-        await asyncio.shield(self._releasing)
+        await shielded(self._releasing)
 
     async def _release(self) -> None:
         await self._tasks.close()
@@ -189,7 +190,7 @@ class LogLock:
                 await self._leave(await entering)
 
         try:
-            return await asyncio.shield(entering)
+            return await shielded(entering)
         except asyncio.CancelledError:
             self._undoing = self._runtime.spawn(undo(), name="stream-lock:undo")
             raise

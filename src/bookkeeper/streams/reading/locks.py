@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from ...errors import IncorrectParameterError, NoSuchRecord
 from ...metadata.tree import RecordTree
+from ...runtime.shielding import shielded
 from ..dlsn import DLSN
 from ..names.lock import LogLock
 from .subscriptions import Subscriptions
@@ -54,4 +55,4 @@ class ReaderLocks:
 
     async def release(self) -> None:
         """Release all locks, even if the caller is cancelled. Idempotent."""
-        await asyncio.shield(asyncio.gather(*(lock.release() for lock in self._locks)))
+        await shielded(asyncio.gather(*(lock.release() for lock in self._locks)))

@@ -18,6 +18,7 @@ from ...client.arguments import Payload, check_payloads
 from ...client.deprecated import HidesInternals
 from ...errors import IncorrectParameterError, NotOwnerError
 from ...runtime.api import Runtime
+from ...runtime.shielding import shielded
 from ..dlsn import DLSN
 from ..errors import SchemaError
 from ..formats.keyed import KeyedRecord, key_of
@@ -386,7 +387,7 @@ class StreamWriter(HidesInternals, internal="core"):
     async def _execute(self, action: Action) -> int:
         try:
             self.core.check()
-            return await asyncio.shield(self._queue.add_command(action))
+            return await shielded(self._queue.add_command(action))
         except Exception:
             if self._sender.failure is not None:
                 self._all_reported()

@@ -17,6 +17,7 @@ from itertools import islice
 from ....errors import BookKeeperError, NoSuchLedgerError, NotOwnerError, RecordExists
 from ....metadata.tree import Create, Delete, Write
 from ....runtime import TaskScope
+from ....runtime.shielding import shielded
 from ....runtime.waiting.backoff import Backoff, Pauses
 from ...dlsn import DLSN
 from ...formats.transactions import Participant, State, Transaction
@@ -245,7 +246,7 @@ class TransactionCoordinator:
 
     async def _durable(self) -> None:
         if self._latest is not None:
-            await asyncio.shield(self._latest)
+            await shielded(self._latest)
 
     async def publish(self, name: str) -> Transaction | None:
         """Bring an id's notice up to date, and return the state that it shows."""
