@@ -71,6 +71,10 @@ class ClusterClock:
             self._refresh = tasks.spawn(self.read(), name="cluster clock")
         return UNKNOWN if self._has_jumped() else self._reading() or UNKNOWN
 
+    def cached_range(self) -> tuple[int, int] | None:
+        """Return the earliest and latest time of `cached`, or None if they are unknown."""
+        return None if (now := self.cached()) is UNKNOWN else (now.earliest, now.latest)
+
     def _is_outdated(self) -> bool:
         return self._runtime.now() >= self._expires or self._has_jumped()
 

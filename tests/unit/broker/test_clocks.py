@@ -1,8 +1,10 @@
-"""A wrong clock on a broker's machine expires neither offsets nor producers early (spec streams §10.3)."""
+"""A wrong clock on a broker's machine expires nothing early, and refuses no record (spec streams §10.3)."""
 
 import asyncio
 
 import pytest
+
+from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 
 from .rig import simulated
 
@@ -42,3 +44,13 @@ async def test_a_retry_is_recognised_after_the_clock_has_changed(k, at_write, at
         await asyncio.sleep(2)
         await k.send(b"starts a segment with a snapshot")
     assert await k.send(b"once", producer=producer) == 0
+
+
+@pytest.mark.parametrize("offset", [-MONTH_MS, MONTH_MS])
+@simulated()
+async def test_a_timestamp_is_refused_only_if_most_machines_find_it_wrong(k, offset):
+    await k.create(message_timestamp_before_max_ms=3_600_000)
+    assert await k.send(KafkaRecord(b"before the jump", timestamp=k.now_ms())) == 0
+    skew(k, offset)
+    assert await k.send(KafkaRecord(b"after it", timestamp=k.now_ms())) == 1
+    assert await k.send(KafkaRecord(b"wrong", timestamp=k.now_ms() - offset)) == "INVALID_TIMESTAMP"

@@ -65,6 +65,7 @@ class ProducerApis:
         self._pool = pool
         self._traffic = traffic
         self._wall_ms = shared.runtime.wall_ms
+        self._agreed_time = shared.namespace.context.ledgers.clock.cached_range
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
         self._retries = ExpectedRetries(shared.runtime.now)
         self._redirects = Redirects(shared.runtime, shared.cluster)
@@ -105,7 +106,9 @@ class ProducerApis:
             partition = self._partitions.get(name, index)
             self._check(produce)
             largest = self._shared.cluster.largest_record
-            batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
+            batch = parse_batch(
+                data, partition.topic.configs, self._wall_ms(), self._agreed_time, decompressor, largest
+            )
             if batch.transactional_id is not None:
                 batch = batch._replace(transactional_id=_transactional_id(produce))
         except KafkaError as error:

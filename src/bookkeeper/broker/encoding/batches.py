@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from io import BytesIO
 from struct import Struct
 from typing import Any, NamedTuple
@@ -129,7 +130,12 @@ def producer_of(data: bytes) -> tuple[int, int, int]:
 
 
 def parse_batch(
-    data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor, largest: int = LARGEST_RECORD
+    data: bytes,
+    configs: Configs,
+    now_ms: int,
+    agreed_time: Callable[[], tuple[int, int] | None],
+    decompressor: Decompressor,
+    largest: int = LARGEST_RECORD,
 ) -> ProducedBatch:
     """Parse one partition's batch of a Produce request and check it against the topic configs. Raises `KafkaError`."""
     if len(data) > PREFIX.size and data[PREFIX.size] < MAGIC:
@@ -157,8 +163,8 @@ def parse_batch(
     append_time = now_ms if configs.get("message.timestamp.type") == "LogAppendTime" else -1
     if append_time >= 0:
         base_time = summary.first_time = summary.max_time = now_ms
-    else:
-        _check_times(summary, configs, now_ms)
+    elif _time_error(summary, configs, now_ms, now_ms):
+        _check_times(summary, configs, agreed_time())
     if append_time >= 0 or attributes != codec:
         flags = codec | _LOG_APPEND_TIME * (append_time >= 0)
         fields = _FIELDS.pack(flags, last_delta, base_time, summary.max_time, producer_id, epoch, sequence, count)
@@ -168,12 +174,20 @@ def parse_batch(
     )
 
 
-def _check_times(summary: transcode.Summary, configs: Configs, now_ms: int) -> None:
-    for name, distance in (("after", summary.max_time - now_ms), ("before", now_ms - summary.min_time)):
+def _check_times(summary: transcode.Summary, configs: Configs, bounds: tuple[int, int] | None) -> None:
+    """Check timestamps by the cluster's time. Producers drop a refused batch, so one wrong clock must not decide."""
+    if bounds is None:
+        raise KafkaError(Code.NOT_ENOUGH_REPLICAS, "a timestamp is far from this broker's time, which is unconfirmed")
+    if message := _time_error(summary, configs, *bounds):
+        raise KafkaError(Code.INVALID_TIMESTAMP, message)
+
+
+def _time_error(summary: transcode.Summary, configs: Configs, earliest: int, latest: int) -> str | None:
+    for name, distance in (("after", summary.max_time - latest), ("before", earliest - summary.min_time)):
         config = f"message.timestamp.{name}.max.ms"
         if distance > number(configs, config):
-            message = f"a timestamp is {distance} ms {name} the broker's time; check the clocks, or raise {config}"
-            raise KafkaError(Code.INVALID_TIMESTAMP, message)
+            return f"a timestamp is {distance} ms {name} the broker's time; check the clocks, or raise {config}"
+    return None
 
 
 def with_offset(batch: ProducedBatch, offset: int, epoch: int) -> bytes:

@@ -98,8 +98,7 @@ class KafkaPrograms:
         for _ in range(ATTEMPTS):
             with suppress(OSError, RequestFailed):
                 result = await client.produce(topic, 0, batch)
-                skewed = {Code.INVALID_TIMESTAMP} if self._sim.cluster.skewed else set()  # as Kafka would respond
-                return checked(result, TOLERATED | PRODUCER_FORGOTTEN | skewed)
+                return checked(result, TOLERATED | PRODUCER_FORGOTTEN)
             if self._programs.stopped:
                 break
             client.reset()
