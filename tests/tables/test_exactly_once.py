@@ -19,6 +19,7 @@ from bookkeeper.spark.jobs.tables.storage import Storage
 from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
 from bookkeeper.spark.jobs.tables.updates import Updating
 from tests.support.tables import rows
+from tests.support.waiting import wait_until
 
 STEPS = [
     (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaFormat, "_add_columns"),
@@ -160,6 +161,32 @@ def test_compaction_keeps_the_tombstones_that_the_job_has_not_read(delta, namesp
     assert namespace.count(stream) < 5
     delta.run(mode="latest")
     assert delta.rows("_key, n") == [(b"b", 3), (b"c", 4)]
+
+
+@pytest.mark.parametrize(("mode", "retention_ms"), [("latest", 0), ("latest", 86_400_000), ("append", 86_400_000)])
+def test_a_job_that_has_lost_its_subscriber_stops_if_compaction_removed_what_it_needs(
+    delta, namespace, mode, retention_ms
+):
+    stream = f"{delta.topic}/0"
+    namespace.topics.alter(delta.topic, configs={"cleanup.policy": "compact", "delete.retention.ms": str(retention_ms)})
+    delta.send(("a", {"n": 1}))
+    namespace.subscriptions(stream).delete(delta.run(mode=mode).subscriber)
+    delta.send(("a", None), ("b", {"n": 2}), ("b", {"n": 3}))
+
+    def is_compacted():
+        namespace.compact(stream, force=True)
+        return namespace.count(stream) == 1 + bool(retention_ms)
+
+    wait_until(is_compacted, "compaction")
+    if mode == "latest" and retention_ms:
+        delta.run(mode=mode)
+        assert delta.rows("n") == [(3,)]
+        return
+    for _ in range(2):
+        with pytest.raises(StreamLossError, match="subscriber was missing"):
+            delta.run(mode=mode)
+    assert delta.run(mode=mode, failOnDataLoss=False).records
+    assert not delta.run(mode=mode).records
 
 
 def test_retention_keeps_the_records_that_the_job_has_not_read(delta, namespace):

@@ -17,6 +17,7 @@ from ....streams.rows.types import DataType
 from ...errors import OptionError
 from ...files import locate, reach
 from ...session import Connected
+from ...streaming.changes import report_loss
 from ...streaming.offsets import Offset
 from .batches import BatchWriter
 from .columns import NO_FIELDS
@@ -68,7 +69,19 @@ class Pipeline:
         subscriber = self._reads.source_id or self._table.state.subscriber or _subscriber(self._table.format)
         self.report = replace(self.report, subscriber=subscriber)
         aligned = plan.debezium and plan.mode == LATEST
-        return Source(connected, self._reads, subscriber, None if plan.follow else self._end, aligned=aligned)
+        source = Source(connected, self._reads, subscriber, None if plan.follow else self._end, aligned=aligned)
+        self._check_compaction(source)
+        return source
+
+    def _check_compaction(self, source: Source) -> None:
+        """Report what compaction has removed unread. This must precede `release`, which overwrites the evidence."""
+        if (stored := self._table.state.offset) is None:
+            return
+        if streams := source.compacted_unread(Offset.from_json(stored), only_deletions=self.plan.mode == LATEST):
+            self._table.load()
+            if self._table.state.offset == stored:  # otherwise another run has advanced the subscriber
+                why = "the job's subscriber was missing or ahead of the table, so compaction may have removed "
+                report_loss(self._reads, streams[0], why + "unread records or deletions; a new table avoids stale rows")
 
     def step(self, connected: Connected[Namespace]) -> bool:
         """Store the next batch, if there is one. Returns whether another one is ready."""
