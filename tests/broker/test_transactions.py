@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import closing
 
 import aiokafka
 import confluent_kafka as ck
@@ -52,10 +53,12 @@ def test_commands_and_jobs_name_the_transaction_at_which_they_stop(cluster, serv
     producer.begin_transaction()
     producer.produce(name, b"{}", partition=0)
     assert not producer.flush(120)
+    with closing(ck.Consumer({"bootstrap.servers": servers, "group.id": name})) as consumer:
+        producer.send_offsets_to_transaction([ck.TopicPartition(name, 0, 0)], consumer.consumer_group_metadata(), 120)
     with bookkeeper.sync.open_namespace(uri) as namespace:
         namespace.recover(f"{name}/0")
-    for command in ("consume", "info"):
-        done = CliRunner().invoke(app, ["topic", command, name, "--uri", cluster.uri])
+    for command in ("topic", "consume"), ("topic", "info"), ("group", "info"):
+        done = CliRunner().invoke(app, [*command, name, "--uri", cluster.uri])
         assert f"wait for 1 unfinished transaction, the oldest of {name!r}" in " ".join(done.stderr.split())
     bookkeeper.spark.to_table(None, uri, name, str(tmp_path / "table"))
     bookkeeper.spark.offload(None, uri, str(tmp_path / "files"), stream=f"{name}/0")

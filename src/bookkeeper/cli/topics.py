@@ -18,6 +18,7 @@ from ..streams.tools.start_text import parse_reset_target
 from ..streams.tools.topic_details import ACL_COLUMNS, Setting, main_settings, topic_acls
 from ..streams.topics.catalog import MAX_REPLICAS
 from ..streams.topics.configs import checked_configs, config_warnings
+from ..streams.topics.group_admin import GroupInfo
 from ..streams.topics.guards import warn_of_groups
 from ..streams.topics.members import Node
 from ..streams.topics.offsets import Progress
@@ -299,7 +300,12 @@ def list_groups(at: NamespaceOptions, as_json: JsonOption = False) -> None:
 @group_app.command("info")
 def group_info(name: GroupName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Show a group's committed offset, lag and member for each partition. Members are those of the last rebalance."""
-    group = at.run(lambda namespace, _: namespace.groups.info(name))
+
+    async def describe(namespace: Namespace, _: Runtime) -> GroupInfo:
+        await note_open_transactions(namespace, name, is_group=True)
+        return await namespace.groups.info(name)
+
+    group = at.run(describe)
     progress, lag = group.partitions, group.lag
     if as_json:
         members = [

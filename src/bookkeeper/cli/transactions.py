@@ -14,12 +14,17 @@ from .stream.common import NamespaceOptions, print_rows
 app = Commands("List and abort Kafka's unfinished transactions.")
 
 
-async def note_open_transactions(namespace: Namespace, topic: str) -> None:
-    """Say so if a topic has records that readers do not get yet."""
-    listed = await namespace.transactions.list()
-    if open_ones := [each for each in listed if any(one.rpartition("/")[0] == topic for one in each.partitions)]:
+async def note_open_transactions(namespace: Namespace, name: str, *, is_group: bool = False) -> None:
+    """Say so if a topic has records, or a group has offsets, that clients do not get yet."""
+    open_ones = [
+        each
+        for each in await namespace.transactions.list()
+        if name in (each.groups if is_group else [one.rpartition("/")[0] for one in each.partitions])
+    ]
+    if open_ones:
+        who = "new members" if is_group else "readers"
         print_notice(
-            f"readers of {topic} wait for {counted(len(open_ones), 'unfinished transaction')}, the oldest of "
+            f"{who} of {name} wait for {counted(len(open_ones), 'unfinished transaction')}, the oldest of "
             f"{open_ones[0].transactional_id!r}; see `bookkeeper transaction list`"
         )
 
