@@ -1,14 +1,17 @@
 """Mutations of Kafka's transactions. Most are faults that other brokers have shipped."""
 
+import pytest
+
 from bookkeeper.broker.groups.coordinator import Coordinator
 from bookkeeper.streams.compaction.source import Source
 from bookkeeper.streams.reading.decisions import Decisions
 from bookkeeper.streams.topics.transactions import coordinator, rules
 from bookkeeper.streams.topics.transactions.carried import CarriedAborts
 from bookkeeper.streams.topics.transactions.stable import StableOffset
+from tests.unit.broker import test_restored_transactions as restored
 
 from .registry import mutation, returning
-from .searches import Seeds
+from .searches import Script, Seeds
 
 
 def runs(violation, **options):
@@ -36,7 +39,19 @@ def a_restore_forgets_aborts(monkeypatch):
     monkeypatch.setattr(coordinator, "hidden_row", lambda partition, _: [*partition, []])
 
 
-@mutation(runs("aborted read", restoring=True, where=lambda run: "transaction operators" in run.programs))
+class BrokerScript(Script):
+    """A test on the simulated brokers of the unit tests, which have their own seed."""
+
+    def play(self, seed):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            self._scenario(monkeypatch=monkeypatch, **self._settings)
+
+
+EXPIRED_LOG = restored.test_aborts_stay_hidden_after_the_log_has_dropped_their_records
+"""Random runs rarely fit an abort, a snapshot and the deletion of the log between a backup and its restore."""
+
+
+@mutation(BrokerScript(EXPIRED_LOG, AssertionError, limit=1, backup_has_transactions=True))
 def snapshots_omit_aborts(monkeypatch):
     monkeypatch.setattr(CarriedAborts, "in_snapshot", lambda *_: {})
 
