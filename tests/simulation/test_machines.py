@@ -8,6 +8,8 @@ import asyncio
 import pytest
 
 from bookkeeper.autorecovery import manual
+from bookkeeper.autorecovery.checker import Damage
+from bookkeeper.autorecovery.fragments import fragments_of
 from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
 from bookkeeper.autorecovery.repair import Repair
 from bookkeeper.autorecovery.space import Space
@@ -414,3 +416,21 @@ def test_two_writable_bookies_of_one_machine_are_no_ack_quorum():
             await s.until(lambda: StreamLedgers(bk, Replication()).is_blocked(writer), 5)
 
     on_machines("AABC", scenario)
+
+
+def test_repair_avoids_the_machine_of_a_member_without_a_cookie():
+    async def scenario(s):
+        (ledger,) = await closed_ledgers(s, 1, entries=2)
+        record = s.stored(ledger)
+        formatted = record.ensemble_at(0)[0]
+        await s.cluster.stop_bookie(host(formatted))
+        await join(s, s.layout[host(formatted)])
+        await s.connect("formatter")
+        cookies = s.cluster.driver("formatter").cookies
+        await cookies.remove(formatted, (await cookies.read(formatted)).version)
+        op = await Operator.of(s)
+        (fragment,) = fragments_of(record, 1)
+        with pytest.raises(NotEnoughBookiesError):
+            await op.do(op.repair.targets(record, Damage(fragment, frozenset({1}))))
+
+    on_machines("abc", scenario)

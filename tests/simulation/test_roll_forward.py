@@ -606,9 +606,11 @@ async def test_busy_bookies_do_not_end_an_attempt(site, monkeypatch):
 
 
 @simulated
-async def test_the_machine_of_a_stopped_bookie_is_known_after_a_restore(site):
+async def test_the_machine_of_a_formatted_bookie_is_known_after_a_restore(site):
     await site.cluster.stop_bookie("b1")
     await BookieRecords(site.cluster.driver("w")).publish_machine(bookie := site.cluster.bookie_id("b1"), "m")
+    cookies = site.cluster.driver("w").cookies
+    await cookies.remove(bookie, (await cookies.read(bookie)).version)
     await site.back_up()
     await site.restore()
     assert await BookieRecords(site.cluster.driver("w")).machines([bookie]) == {bookie: MachineRecord("m")}

@@ -319,6 +319,7 @@ class Repair:
 
         Raises `NotEnoughBookiesError` and `MetadataError`.
         """
+        await self._context.placement.machines.locate(fragment.ensemble)  # placement knows only those with cookies
         crowded: list[BookieId] = []
         refilling: list[BookieId] = []
         while True:

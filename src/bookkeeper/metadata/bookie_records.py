@@ -193,6 +193,10 @@ class BookieRecords:
         records = (_MACHINE.decode_or_none(node.data) if node else None for node in nodes)
         return {bookie: record for bookie, record in zip(bookies, records, strict=True) if record}
 
+    async def all_machines(self) -> dict[BookieId, MachineRecord]:
+        """Read every machine record, including those of formatted bookies, which ledgers may still name."""
+        return await self.machines(sorted(await self._owners(MACHINE)))
+
     # --- refills ---
 
     async def announce_refill(self, bookie: BookieId, *, first_round: bool = False) -> None:

@@ -84,13 +84,13 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
                 yield _ledger(stored)
     for ledger in needed.values():  # deleted during the backup
         yield ledger
-    for bookie in (bookies := sorted((await driver.discovery.list_all()).value)):
+    for bookie in sorted((await driver.discovery.list_all()).value):
         with suppress(CookieNotFound):
             yield Cookie(bookie=bookie, data=(await driver.cookies.read(bookie)).value)
     delay = None
     with suppress(NotInitialized):  # no auditor has run yet
         delay = await driver.underreplication.get_lost_bookie_recovery_delay()
-    machines = await BookieRecords(driver, directory := await cluster_directory(driver)).machines(bookies)
+    machines = await BookieRecords(driver, directory := await cluster_directory(driver)).all_machines()
     yield Cluster(
         health_check=await driver.flags.health_check_enabled(),
         autorecovery=await driver.underreplication.is_enabled(),
