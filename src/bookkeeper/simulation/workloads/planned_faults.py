@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ..checkers.durability import check_bookie
@@ -116,20 +116,20 @@ class PlannedFaults:
             if path.endswith(".log") and inode.holes and name not in self.nemesis.damaged:
                 check_sealed_log(path, bytes(inode.seen))
         check = check_bookie(name, bookie, sim.tap.promises[name], sim.history, lambda: name in self.nemesis.damaged)
-        task = self._world.spawn_on(machine.incarnation, check, "check")
+        task, failed_before = self._world.spawn_on(machine.incarnation, check, "check"), set(machine.disk.failed)
         await asyncio.wait([task, machine.death()], return_when=asyncio.FIRST_COMPLETED)  # type: ignore[type-var]
         if not task.done():
             return
         try:
             sim.report.compared += task.result()
-        except Violation:
+        except Violation as violation:
+            if _is_error_on(machine.disk.failed.keys() - failed_before, violation.__cause__):
+                return
             if machine.disk.faults.fail_reads_of is None and f"disks of {name}" not in self.nemesis.pending_undo:
                 raise
         except Exception as error:
             stalled = isinstance(error, OSError) and error.strerror == "the disk does not respond"
-            failed = tuple(f"{root}/" for root in machine.disk.failed)
-            on_failed_disk = isinstance(error, OSError) and str(error.filename).startswith(failed)
-            if not (bookie.ending or stalled or on_failed_disk):
+            if not (bookie.ending or stalled or _is_error_on(machine.disk.failed, error)):
                 raise
 
     def _metadata_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
@@ -152,3 +152,7 @@ class PlannedFaults:
     def _trigger(self, event: str, bookie: str = "", client: str = "") -> None:
         # An empty context, so that the fault does not belong to the machine that caused the event.
         self._world.loop.call_soon(self.nemesis.trigger, event, bookie, client, context=contextvars.Context())
+
+
+def _is_error_on(disks: Iterable[str], error: BaseException | None) -> bool:
+    return isinstance(error, OSError) and str(error.filename).startswith(tuple(f"{root}/" for root in disks))
