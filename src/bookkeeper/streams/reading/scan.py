@@ -109,7 +109,7 @@ class Scan:
                         async with aclosing(self._salvage(start)) as rest:
                             async for each in rest:
                                 yield each
-                    elif (lost := await self._lost(start)) is not None:
+                    elif (lost := await self._lost(start, error)) is not None:
                         yield self._skip(lost)
                     elif isinstance(error, NoSuchLedgerError):
                         await self._ledger_missing(start.segment, error)
@@ -137,14 +137,17 @@ class Scan:
         self._checked_writer = True
         return await self._options.abandoned.try_recover()
 
-    async def _lost(self, start: Start) -> LostRecords | None:
+    async def _lost(self, start: Start, error: Exception) -> LostRecords | None:
         """After a failed read, return the range of permanently lost records to skip, or None if none may be skipped."""
         if not self._options.skip_lost:
             return None
         segments = await self._history.segments()
         listed = version_of(segments, start.segment)
         at = max(self._position, start.position)
-        if listed is None or listed.truncation is Truncation.TRUNCATED or at < listed.first:
+        if listed is None:
+            return None
+        is_hidden = listed.truncation is Truncation.TRUNCATED or at < listed.first
+        if is_hidden and (isinstance(error, NoSuchLedgerError) or not self._options.ignore_truncation):
             return None
         segment = numbered(segments, listed)
         counted_at, counted = self._counted
