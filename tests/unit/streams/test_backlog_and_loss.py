@@ -88,6 +88,14 @@ async def test_a_subscriber_skips_exactly_what_is_lost_only_if_asked(ns, bookies
         assert [(each.sequence_ids, each.ledger_id) for each in reader.skipped] == [(lost, ledger_id)]
 
 
+async def test_a_reader_that_ignores_truncation_skips_the_lost_entries_before_it(ns, bookies):
+    lose(bookies.bookies, (await fill(ns))[0], [2, 3])
+    await ns.truncate("a", (await ns.last("a")).position)
+    async with ns.open_reader("a", tail=False, ignore_truncation=True, skip_lost=True) as reader:
+        assert [record.sequence_id async for record in reader] == [*range(4), *range(8, 24)]
+    assert [each.sequence_ids for each in reader.skipped] == [range(4, 8)]
+
+
 async def test_an_entry_on_a_bookie_that_is_down_is_not_skipped(ns, bookies):
     lose(bookies.bookies[:2], (await fill(ns))[0], [0])
     await bookies.bookies[2].stop()
