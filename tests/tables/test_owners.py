@@ -191,6 +191,18 @@ STATEMENTS = {
 
 
 @pytest.mark.long
+def test_spark_reads_every_scalar_type_of_a_table_without_nested_columns(pipeline, sql):
+    """Only such a table gets Iceberg's vectorized reader."""
+    row = {"flag": True, "n": 1, "ratio": 0.5, "text": "a", "day": "2026-03-01", "sold": "2026-03-01T10:00:00Z"}
+    pipeline.send_values(row | dict.fromkeys(("small", "medium", "large"), 1.5), {"flag": False})
+    decimals = "small decimal(5,1), medium decimal(15,1), large decimal(30,1)"
+    pipeline.run(portable_names=True, schema=f"day date, sold timestamp, {decimals}")
+    found = sql(f"select * from {sql.name(pipeline.table)} order by _offset").to_pylist()
+    assert [each["flag"] for each in found] == [True, False]
+    assert [tuple(each.values()) for each in found] == pipeline.rows()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("updates", UPDATES)
 def test_the_job_continues_after_each_statement_of_spark(pipeline, sql, updates):
     def record(key, n):

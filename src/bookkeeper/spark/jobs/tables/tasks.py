@@ -42,6 +42,10 @@ ROWS = "arrow"
 """The suffix of staged rows. Unlike staged dead letters, they are never needed after a commit."""
 IDENTITY = "identity"
 """The staged column by which keys are compared."""
+
+_PARQUET = {"store_decimal_as_integer": True, "store_schema": False, "data_page_version": "1.0"}
+"""Iceberg's vectorized reader for Spark rejects the booleans in pages of version 2, which PyArrow 27 prefers."""
+
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
 MAX_OPEN_FILES = 64
 
@@ -146,7 +150,7 @@ class Writing:
                             writers.clear()
                         paths[path := f"{DATA}/{new_name(self.version)}.parquet"] = partition
                         sink = stack.enter_context(storage.create(path))
-                        writer = pq.ParquetWriter(sink, rows.schema, store_decimal_as_integer=True, store_schema=False)
+                        writer = pq.ParquetWriter(sink, rows.schema, **_PARQUET)
                         writers[partition] = stack.enter_context(writer)
                     writers[partition].write_table(rows, ROW_GROUP_ROWS)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
