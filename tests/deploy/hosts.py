@@ -6,11 +6,13 @@ would wait for itself.
 """
 
 import asyncio
+import ctypes
 import os
 import signal
 import subprocess
 import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.chaos.process import PATIENCE, REPOSITORY, Process, until
@@ -29,6 +31,7 @@ ENVIRONMENT = {
     "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin",
     **{name: os.environ[name] for name in ("BOOKKEEPER_COMPILED", "LD_LIBRARY_PATH") if name in os.environ},
 }
+CLONE_FS = 0x200
 WITH_TEST = "setpriv", "--pdeathsig", "KILL"
 SERVICE_MANAGER = """
     trap 'kill $!; wait $!; exit' TERM
@@ -95,6 +98,19 @@ class Host:
                 child.kill()
         assert not (check and child.returncode), f"{argv} on {self.name} exited with {child.returncode}:\n{output}"
         return subprocess.CompletedProcess(argv, child.returncode, output)
+
+    def threads(self):
+        """Return a pool whose threads, and the processes that they start, are on this host."""
+
+        def enter():
+            libc = ctypes.CDLL(None)
+            assert not libc.unshare(CLONE_FS)
+            for kind in "net", "mnt":
+                with open(f"/proc/{self._holder.pid}/ns/{kind}") as namespace:
+                    assert not libc.setns(namespace.fileno(), 0)
+            os.chdir(REPOSITORY)
+
+        return ThreadPoolExecutor(initializer=enter)
 
     def spawn(self, name, *argv):
         self._processes.append(process := Process(self.home / f"{name}.log"))

@@ -29,9 +29,9 @@ class JoinedCluster(Cluster):
     def start_etcd(self, host):
         """The node does that."""
 
-    def start_node(self, host):
+    def start_node(self, host, *variables):
         command = "bookkeeper", "node", "--dir", NODE_DIRECTORY, "--join", self.join_file(host), "--broker"
-        self.nodes[host] = host.start_service("node", *command, *self._options)
+        self.nodes[host] = host.start_service("node", "env", *variables, *command, *self._options)
 
     async def start(self):
         await asyncio.gather(*(host.boot() for host in self.hosts))

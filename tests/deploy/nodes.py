@@ -115,6 +115,9 @@ class Cluster:
     async def finish(self):
         """Verify the cluster, and then all that its nodes have ever logged."""
         await self.verify()
+        self.check_logs()
+
+    def check_logs(self):
         for node in self.nodes.values():
             _, traceback, rest = (output := node.output()).partition("Traceback")
             assert not traceback, f"{node.log} has a traceback:{rest[:3000]}"

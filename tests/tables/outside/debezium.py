@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 import subprocess
 from contextlib import closing
 
@@ -23,6 +24,10 @@ UNUSED = ("io.apicurio:apicurio-registry-serdes-jsonschema-serde",)
 FLATTENED = {"transforms": "flat", "transforms.flat.type": "io.debezium.transforms.ExtractNewRecordState"}
 
 
+def class_path():
+    return jars("debezium", *ARTIFACTS, without=UNUSED) / "*"
+
+
 def avro_settings(registry):
     """Return the settings for Avro in Confluent's framing. `registry` is the URL that `apicurio` yields."""
     converter = {
@@ -38,10 +43,13 @@ def avro_settings(registry):
 
 
 class Debezium:
-    """Sends each table to the topic `shop.public.TABLE`, while in a `with` block."""
+    """Sends each table to the topic `shop.public.TABLE`, while in a `with` block.
 
-    def __init__(self, directory, database, servers, settings):
-        self._directory, self._database, self._servers = directory, database, servers
+    `profile` is the path of a Kafka profile without its suffixes.
+    """
+
+    def __init__(self, directory, database, servers, settings, profile=None):
+        self._directory, self._database, self._client = directory, database, {"bootstrap.servers": servers}
         self._log, self._numbers = directory / "connect.log", itertools.count()
         worker = {
             "bootstrap.servers": servers,
@@ -65,13 +73,17 @@ class Debezium:
         }
         for name, values in ("worker", worker), ("connector", connector | settings):
             (directory / f"{name}.properties").write_text("".join(f"{key}={each}\n" for key, each in values.items()))
+        if profile:
+            self._client = json.loads(profile.with_suffix(".librdkafka.json").read_text())
+            text = profile.with_suffix(".java.properties").read_text()
+            with (directory / "worker.properties").open("a") as file:
+                file.write(text + re.sub(r"(?m)^(?=[a-z.]+=)", "producer.", text))
         database("create schema control; create table control.marks (id text primary key)")
         database("create table control.signals (id text primary key, type text, data text)")
 
     def __enter__(self):
         main = "org.apache.kafka.connect.cli.ConnectStandalone", "worker.properties", "connector.properties"
-        path = jars("debezium", *ARTIFACTS, without=UNUSED) / "*"
-        command = [require("java"), *JVM, "-Xmx512m", "-cp", path, *main]
+        command = [require("java"), *JVM, "-Xmx512m", "-cp", class_path(), *main]
         with self._log.open("w") as log:
             self._process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
         return self
@@ -96,7 +108,7 @@ class Debezium:
         """Wait until Connect has sent the changes so far."""
         mark, topic = f"mark-{next(self._numbers)}.", "shop.control.marks"
         self._database(f"insert into control.marks values ('{mark}')")
-        with closing(Consumer({"bootstrap.servers": self._servers, "group.id": "marks", "log_level": 0})) as consumer:
+        with closing(Consumer(self._client | {"group.id": "marks", "log_level": 0})) as consumer:
             self._wait(lambda: topic in consumer.list_topics(timeout=120).topics, "the first mark")
             consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
             self._wait(lambda: any(mark.encode() in (each.key() or b"") for each in consumer.consume(100, 0.2)), mark)
@@ -110,11 +122,14 @@ class Debezium:
         self._wait(lambda: self._log.read_text().count("Snapshot ended") > before, "the snapshot's end")
         self.catch_up()
 
+    def assert_running(self):
+        log = self._log.read_text()
+        assert self._process.poll() is None, log[-5000:]
+        assert "unrecoverable exception" not in log, log[log.index("unrecoverable exception") :][:8000]
+
     def _wait(self, condition, what):
         def reached():
-            log = self._log.read_text()
-            assert self._process.poll() is None, log[-5000:]
-            assert "unrecoverable exception" not in log, log[log.index("unrecoverable exception") :][:8000]
+            self.assert_running()
             return condition()
 
         wait_until(reached, what, 300)
