@@ -10,6 +10,8 @@ from tests.chaos.process import PATIENCE
 
 COMPACTED = "prices"
 """The only topic that may lose superseded records."""
+JSON = "orders"
+"""The only topic whose values are JSON objects, and never null."""
 WRITER, READER, PASSWORD = "writer", "reader", "secret"
 
 
@@ -23,7 +25,8 @@ def record(topic, number):
     """The key and value at this offset of every partition. Some values are null, and two keys repeat. Every third key
     is null, or in the compacted topic unique, so that a loss shows there too."""
     third = b"only %d" % number if topic == COMPACTED else None
-    return b"key %d" % (number % 3) if number % 3 else third, b"%0200d" % number if number % 7 else None
+    value = b'{"number": %d}' % number if topic == JSON else b"%0200d" % number if number % 7 else None
+    return b"key %d" % (number % 3) if number % 3 else third, value
 
 
 def lasting(topic, offsets):

@@ -21,7 +21,7 @@ from tests.chaos.process import Process, until
 from tests.releases.record import extract
 from tests.support.zookeeper import ServerThread
 
-from .kafka_load import COMPACTED, PASSWORD, READER, WRITER, Group, Producer, lasting, read_all, send, survivors
+from .kafka_load import COMPACTED, JSON, PASSWORD, READER, WRITER, Group, Producer, lasting, read_all, send, survivors
 from .process import run
 from .test_upgrade import RELEASES, configure
 
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.long, pytest.mark.zookeeper, pytest.mark.spark, pytest
 
 BOOKIES, BROKERS = ("b1", "b2", "b3"), ("broker1", "broker2")
 COMPACT = "cleanup.policy=compact", "max.compaction.lag.ms=1000", "min.cleanable.dirty.ratio=0"
-COMPRESSION = {"events": "zstd", "table": "none", COMPACTED: "lz4"}
+COMPRESSION = {"events": "zstd", "table": "none", COMPACTED: "lz4", JSON: "gzip"}
 """The codec of each topic's producer."""
 TOPICS = {"0.2.0": ("events", "table"), "0.3.0": ("events", COMPACTED)}
 """The topics under load. The second has `cleanup.policy=compact`, but keeps every record if 0.2.0 created it."""
