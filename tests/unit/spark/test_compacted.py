@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 import bookkeeper.spark
 import bookkeeper.sync
@@ -13,6 +14,7 @@ from bookkeeper.spark.jobs.export_stream import StreamExport
 from bookkeeper.spark.jobs.offloading import OffloadJob, _plan_stream
 from bookkeeper.spark.reading import RangeReader
 from bookkeeper.spark.session import close_idle, namespace_session
+from bookkeeper.spark.streaming.queries import QueryReader
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.streaming.tasks import read_streams
@@ -163,3 +165,25 @@ def test_offload_warns_of_automatic_retention(namespace, uri, tmp_path, caplog):
         namespace.set_policy(StreamPolicy(retention), "expiring")
         plan(options, lambda planner: _plan_stream(planner._namespace, job, "expiring", 0))
         assert ("does not wait for offload" in caplog.text) == bool(retention)
+
+
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("subscribed", [False, True])
+def test_a_query_that_has_lost_its_subscriber_stops_if_compaction_has_passed_it(namespace, uri, replay, subscribed):
+    def query(**more):
+        return QueryReader(parse(uri, True, sourceId="s", maxRecordsPerTrigger="1", **more))
+
+    def resume(reader):
+        return reader.partitions(start, end) if replay else reader.latestOffset(start, None)
+
+    start = query().latestOffset(query().initialOffset(), None)
+    end = query().latestOffset(start, ReadAllAvailable())
+    if not subscribed:
+        namespace.subscriptions("a").delete("s")
+    namespace.compact("a", force=True)
+    if not subscribed:
+        for reader in [query()] * 2:
+            with pytest.raises(StreamLossError, match="subscriber was missing"):
+                resume(reader)
+        assert resume(query(failOnDataLoss="false"))
+    assert resume(query())

@@ -53,6 +53,9 @@ class Planner(ABC):
     async def commit(self, reached: Offset) -> None:  # noqa: B027
         """Hook for saving a query's progress as a stream subscriber's position. The base class does nothing."""
 
+    async def check_subscriber(self, reached: Offset) -> None:  # noqa: B027
+        """Report a loss if the subscriber has not kept what follows an offset. The base class does nothing."""
+
     async def initial_offset(self) -> Offset:
         """Return where a new query starts."""
         return Offset(self._options.kind, await self.positions(self._options.starting), first=True)

@@ -104,6 +104,13 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._driver = _Driver(options)
         self._committed: dict[str, Any] | None = None
         self._idle: _Idle | None = None
+        self._resumed = False
+
+    def _resume(self, start: Offset) -> None:
+        """Check a restarted query's subscriber, before a commit overwrites the evidence."""
+        if not (self._resumed or start.first or self._options.source_id is None):
+            self._driver.run(lambda planner: planner.check_subscriber(start))
+        self._resumed = True
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Return where a new query starts."""
@@ -133,6 +140,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             return start
         with plain_errors():
             begin = Offset.from_json(start)
+        self._resume(begin)
 
         async def plan(planner: Planner) -> Offset:
             self._idle = None
@@ -157,6 +165,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return the tasks of a batch. The same offsets give the same rows."""
         with plain_errors():
             begin, stop = Offset.from_json(start), Offset.from_json(end)
+        self._resume(begin)
         partitions = self._driver.run(lambda planner: planner.partitions(begin, stop))
         self._driver.run(lambda planner: planner.commit(begin.start_for(stop)))
         return list(partitions)

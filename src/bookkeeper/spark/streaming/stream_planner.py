@@ -180,6 +180,35 @@ class StreamPlanner(Planner):
             if name := next(compress(names, await gather_bounded(is_compacted, names, AT_ONCE)), None):
                 log.warning("%s is compacted, so a query that falls behind can miss deletions: set sourceId", name)
 
+    async def check_subscriber(self, reached: Offset) -> None:
+        if streams := await self.compacted_unread(reached, only_deletions=False):
+            why = "the query's subscriber was missing or ahead of its checkpoint, so compaction may have removed "
+            report_loss(self._options, streams[0], why + "unread records or deletions")
+
+    async def compacted_unread(self, reached: Offset, *, only_deletions: bool) -> list[str]:
+        """Return the streams in which compaction may have removed records after an offset.
+
+        That needs a subscriber that is missing, as after a restore of the metadata, or ahead after a rollback.
+        """
+
+        async def is_affected(name: str) -> bool:
+            position, context = reached.positions[name], self._namespace.context
+            try:
+                held = await self._namespace.subscriptions(name).get(self._options.source_id or "")
+                if held is not None and held <= position:
+                    return False
+                segments = await (await Stream.load(context, name)).history.segments()
+            except StreamNotFoundError:  # planning reports that
+                return False
+            thinned = [each for each in segments if each.end > position and each.stored_records < each.records]
+            if not (times := [each.cleaned.time_ms for each in thinned if each.cleaned]):
+                return False
+            if not only_deletions or (policy := (await self._namespace.policy(name)).compaction) is None:
+                return True
+            return min(times) + policy.delete_retention * 1000 <= (await context.ledgers.clock.bounds()).latest
+
+        return [*compress(reached.positions, await gather_bounded(is_affected, reached.positions, AT_ONCE))]
+
     async def _discover(self, known: Positions) -> dict[str, DLSN]:
         """Find the streams that the query does not read yet, and return their earliest positions. With the trigger
         AvailableNow, streams created after the query started are ignored."""

@@ -8,11 +8,10 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import compress
 from typing import Any, NamedTuple
 
 from .... import Namespace, StreamSchema
-from ....errors import BookKeeperError, StreamNotFoundError
+from ....errors import BookKeeperError
 from ....metadata.walking import gather_bounded
 from ....streams.dlsn import DLSN
 from ....streams.names.windows import NEWEST
@@ -113,28 +112,7 @@ class Source:
             log.warning(text, name, undecided.offset)
 
     def compacted_unread(self, reached: Offset, *, only_deletions: bool) -> list[str]:
-        """Return the streams in which compaction may have removed records after an offset.
-
-        That needs a subscriber that is missing, as after a restore of the metadata, or ahead of a rolled-back table.
-        """
-
-        async def is_affected(name: str) -> bool:
-            position, context = reached.positions[name], self._namespace.context
-            try:
-                held = await self._namespace.subscriptions(name).get(self._options.source_id or "")
-                if held is not None and held <= position:
-                    return False
-                segments = await (await Stream.load(context, name)).history.segments()
-            except StreamNotFoundError:  # the planner reports that
-                return False
-            thinned = [each for each in segments if each.end > position and each.stored_records < each.records]
-            if not (times := [each.cleaned.time_ms for each in thinned if each.cleaned]):
-                return False
-            if not only_deletions or (policy := (await self._namespace.policy(name)).compaction) is None:
-                return True
-            return min(times) + policy.delete_retention * 1000 <= (await context.ledgers.clock.bounds()).latest
-
-        return [*compress(reached.positions, self._run(gather_bounded(is_affected, reached.positions, AT_ONCE)))]
+        return self._run(self._planner.compacted_unread(reached, only_deletions=only_deletions))
 
     def initial_offset(self) -> Offset:
         return self._run(self._planner.initial_offset())
