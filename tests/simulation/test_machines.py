@@ -434,3 +434,17 @@ def test_repair_avoids_the_machine_of_a_member_without_a_cookie():
             await op.do(op.repair.targets(record, Damage(fragment, frozenset({1}))))
 
     on_machines("abc", scenario)
+
+
+def test_ledger_recovery_knows_the_machine_of_a_member_without_a_cookie():
+    async def scenario(s):
+        await s.append(ledger := await s.create(await s.connect("w")))
+        await stop(s, "a", cleanly=True)
+        await join(s, "a")
+        await s.connect("formatter")
+        cookies, formatted = s.cluster.driver("formatter").cookies, s.cluster.bookie_id("b1")
+        await cookies.remove(formatted, (await cookies.read(formatted)).version)
+        await s.recover(bk := await s.connect("r"), ledger.id)
+        assert bk.context.placement.machines.of(formatted) == "a"
+
+    on_machines("abc", scenario)

@@ -85,6 +85,7 @@ async def recover_ledger(
         if begun.value.closed:
             return begun
         await context.placement.load_groups(begun.value.custom_metadata)
+        await context.placement.machines.locate(begun.value.last_ensemble[1])  # placement knows only those with cookies
         attempt = _Attempt(context, begun.value, digest, master_key)
         close = await attempt.run()
         if not close.length_known:
