@@ -10,7 +10,9 @@ import itertools
 import json
 import random
 import threading
+import time
 from collections import defaultdict
+from syslog import LOG_NOTICE
 
 from confluent_kafka import OFFSET_END, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
@@ -35,17 +37,17 @@ class Transfers:
     """Writes each number to all partitions in one transaction, and handles errors as librdkafka's manual says."""
 
     def __init__(self, profile, seed, stop):
-        self._settings = settings_for(str(profile)) | {"transactional.id": "transfers"}
+        self._settings = settings_for(str(profile)) | {"transactional.id": "transfers", "log_level": LOG_NOTICE}
         self._dice, self._stop, self._producer = random.Random(seed), stop, None
         self.number, self.committed, self.in_doubt = 0, set(), set()
 
     def run(self):
         while not self._stop.wait(0.5):
-            self.number += 1
+            self.number, began = self.number + 1, time.monotonic()
             try:
                 self._transfer(self.number)
             except KafkaException as error:
-                note(f"transfer {self.number} has failed: {error}")
+                note(f"transfer {self.number} has failed after {time.monotonic() - began:.0f} s: {error}")
                 self._producer = None  # its successor aborts what is left
 
     def _transfer(self, number):
