@@ -90,13 +90,18 @@ def run_files(test_ids, options, scratch):
     return run(jobs, options, options.workers)
 
 
-def choose_shard(expected, seconds_left):
-    """Return the first shard that fits the remaining time, or else the shortest. `expected` gives their seconds."""
-    fitting = (number for number, seconds in expected.items() if seconds * MARGIN <= seconds_left)
-    chosen, due = next(fitting, min(expected, key=expected.get)), next(iter(expected))
-    if chosen != due:
-        print(f"shard {due} stays due, because it needs {expected[due] / 60:.0f} minutes on this host")
-    return chosen
+def choose_tests(shards, rotation, durations, seconds):
+    """Return the first shard that fits these seconds, or else the due tests that do, or else the shortest test."""
+    for number in rotation.order():
+        if durations.of_shard(shards[number]) <= seconds:
+            print(f"CI_SHARD={number} of {len(shards)}")
+            return shards[number]
+    print("no shard fits the remaining time, so only some of the due tests run")
+    chosen = []
+    for test_id in rotation.overdue:
+        if durations.of_shard([*chosen, test_id]) <= seconds:
+            chosen.append(test_id)
+    return chosen or [min(rotation.numbers, key=lambda each: durations.of_file([each]))]
 
 
 def run_long(options, scratch, stage_seconds):
@@ -111,10 +116,9 @@ def run_long(options, scratch, stage_seconds):
             sys.exit(f"CI_SHARD must be between 0 and {len(shards) - 1}")
         return run_files(shards[options.shard], options, scratch)
     rotation, slowdown = Rotation(options.state, shards, date.today().toordinal()), durations.slowdown(stage_seconds)
-    expected = {number: durations.of_shard(shards[number]) * slowdown for number in rotation.order()}
-    number = choose_shard(expected, options.cutoff - time.monotonic())
-    print(f"CI_SHARD={number} of {len(shards)}: {len(shards[number])} tests, about {expected[number] / 60:.0f} minutes")
-    jobs = run_files(shards[number], options, scratch)
+    chosen = choose_tests(shards, rotation, durations, (options.cutoff - time.monotonic()) / (slowdown * MARGIN))
+    print(f"{len(chosen)} long tests, about {durations.of_shard(chosen) * slowdown / 60:.0f} minutes")
+    jobs = run_files(chosen, options, scratch)
     rotation.advance({test_id for job in jobs if job.state == "passed" for test_id in job.tests})
     return jobs
 

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from .__main__ import choose_shard
+from .__main__ import choose_tests
 from .shards import SHARD_SECONDS, START_SECONDS, UNRECORDED_SECONDS, Durations, Rotation, by_file, shards_of
 
 LARGE = [f"tests/test_large.py::test[{number}]" for number in range(40)]
@@ -18,7 +18,7 @@ SHARDS = shards_of(TESTS, DURATIONS)
 def run(path, failing=(), day=0, seconds=10 * SHARD_SECONDS):
     """Choose a shard as CI does, and return its tests."""
     rotation = Rotation(path, SHARDS, day)
-    shard = SHARDS[choose_shard({each: DURATIONS.of_shard(SHARDS[each]) for each in rotation.order()}, seconds)]
+    shard = choose_tests(SHARDS, rotation, DURATIONS, seconds)
     rotation.advance(set(shard) - set(failing))
     return shard
 
@@ -52,6 +52,11 @@ def test_a_shard_that_is_too_long_for_a_slow_host_stays_due_and_blocks_no_other(
     ran = Counter(each for _ in 2 * SHARDS[1:] for each in run(state, seconds=1.5 * SHARD_SECONDS))
     assert ran == Counter(2 * (LARGE + SMALL))
     assert run(state, day=1) == [SLOWEST]
+
+
+def test_a_host_that_is_too_slow_for_every_shard_runs_the_due_tests_that_fit(state):
+    assert Counter(each for _ in LARGE for each in run(state, seconds=60)) == Counter(LARGE)
+    assert len(run(state, seconds=0)) == 1
 
 
 def test_a_failed_test_is_due_until_it_passes(state):
