@@ -47,12 +47,18 @@ class Transfers:
             try:
                 self._transfer(self.number)
             except KafkaException as error:
+                self._producer.poll(0)  # delivers its log
                 note(f"transfer {self.number} has failed after {time.monotonic() - began:.0f} s: {error}")
                 self._producer = None  # its successor aborts what is left
 
+    def log(self, _level, text, facility, *more):
+        """Print the requests that have timed out, which explain a failed transfer."""
+        if facility == "REQTMOUT":
+            note(text % (facility, *more))
+
     def _transfer(self, number):
         if self._producer is None:
-            self._producer = Producer(self._settings)
+            self._producer = Producer(self._settings, logger=self)
             self._call(self._producer.init_transactions)
         self._producer.begin_transaction()
         for partition in range(PARTITIONS):
