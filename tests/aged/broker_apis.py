@@ -137,7 +137,7 @@ ANY_ACL = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, 
 ANY_ACL |= dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
 USER = {"name": "a", "mechanism": 1, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(32)}
 
-FINDS_PRODUCERS = Grows("the first write of a broker looks for producer state in every segment", only=SINKS)
+FINDS_PRODUCERS = Grows("a broker looks once for producer state in every segment", only=SINKS)
 SIZES = Grows("it adds up the size of every ledger, until the partition is closed", 2, IN_LEDGERS)
 
 BROKER_ROWS = [
@@ -185,7 +185,7 @@ BROKER_ROWS = [
     general("FindCoordinator", {"key": "old"}),
     general("JoinGroup", JOIN),
     *(general(name, lambda _, member: member, prepare=joined) for name in ("SyncGroup", "Heartbeat", "LeaveGroup")),
-    api("DescribeProducers", lambda topic, _: partition(topic)),
+    api("DescribeProducers", lambda topic, _: partition(topic), grows=FINDS_PRODUCERS),
     *(
         general(name, lambda _, body: body, prepare=transacting)
         for name in ("AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn", "DescribeTransactions")

@@ -247,6 +247,12 @@ def query(*, restarted=False, **options):
     return prepare
 
 
+async def subscribed(cluster, name):
+    of = await query(sourceId="query", **NEW)(cluster, name)
+    await of.driver.commit(of.start)
+    return of
+
+
 async def micro_batch(of):
     end = await of.driver.latest_offset(of.start, limited=True)
     assert await of.driver.partitions(of.start, end)
@@ -293,6 +299,13 @@ SPARK_ROWS = [
     plan("partitions", lambda _, __, of: micro_batch(of), "restarted", prepare=query(restarted=True, **NEW)),
     plan("partitions", lambda _, __, of: micro_batch(of), "catching up", prepare=query(**CATCHING_UP), grows=BACKLOG),
     plan("commit", lambda _, __, of: of.driver.commit(of.start), prepare=query(sourceId="query", **NEW)),
+    plan("check_subscriber", lambda _, __, of: of.driver.check_subscriber(of.start), prepare=subscribed),
+    plan(
+        "compacted_unread",
+        lambda _, __, of: of.driver.compacted_unread(of.start, only_deletions=True),
+        prepare=query(sourceId="missing", **NEW),
+        grows=Grows("a job that has lost its subscriber looks for compacted segments"),
+    ),
     plan("batch_partitions", until_15, "the oldest"),
     plan("batch_partitions", from_last, "the newest", prepare=ends, streams=STREAMS),
     plan("batch_partitions", lambda c, name, _: batch_read(c, name), "all", grows=Grows("it plans to read it all", 2)),

@@ -14,7 +14,7 @@ from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.paths import LogPaths
-from ..names.windows import NEWEST, Focus, Window, omits_older
+from ..names.windows import NEWEST, Focus, Window, omits_newer, omits_older
 from ..retention.mark import Mark, read_mark
 from ..retention.offloaded import OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
@@ -161,6 +161,8 @@ class History:
         focus = Focus(0, relist=omits_older(live))  # otherwise the offload index has just been listed
         if omits_older(live):
             live = await self.store.listed(Focus(0, relist=False))
+            while omits_newer(live) and not retained(live[:-1]):  # truncated, but not deleted yet
+                live = await self.store.listed(Focus(0, ahead=2 * len(live), relist=False))
         oldest = await self._sufficient(live, focus, lambda _: EARLIEST)
         first = [each for each in oldest if each.last_number < last[0].number]
         if retained(first) and all(each.sequence_id >= 0 for each in (first[-1], last[0])):
