@@ -38,7 +38,9 @@ async def test_a_node_replaces_hung_processes_but_not_after_a_pause_of_the_machi
 
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        await running.says(r"\] Current thread .*most recent call first", times=len(pids))
+        for name in r"\d+", "autorecovery", "backup", "broker", "console", "maintenance":
+            # No thread is marked as current if one of a native library has taken the signal.
+            await running.says(rf"^\[{name}\] (Current thread|Thread) .*most recent call first")
         await running.says("^node is ready$", times=2)
         assert not set(children(running.process.pid)) & set(pids)
         await until(lambda: node.get("/ready")[0] == 200, "the node is ready", SECONDS, pause=0.2)
