@@ -9,9 +9,10 @@ from bookkeeper.broker.partitions import appender, partition, producers
 from bookkeeper.streams.producer_state import StoredProducers
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.topics import lists
+from tests.unit.broker import test_producers as scripts
 
 from .registry import mutation, returning
-from .searches import Seeds
+from .searches import BrokerScript, Seeds
 
 BROKER = Seeds("broker")
 
@@ -55,8 +56,9 @@ def forgotten_producers_continue_with_any_batch(monkeypatch):
     monkeypatch.setattr(producers.ProducerTable, "stored_records", lambda self, *batch: check(self, *batch[:4], True))
 
 
-@mutation(BROKER)
+@mutation(BrokerScript(scripts.test_a_batch_behind_one_for_an_unknown_topic_is_no_gap, AssertionError, limit=1))
 def an_unknown_topic_is_no_retriable_failure(monkeypatch):
+    """Random runs rarely create a topic between two batches in flight, and then have forgotten their producer."""
     monkeypatch.setattr(retries, "RETRIABLE", retries.RETRIABLE - {Code.UNKNOWN_TOPIC_OR_PARTITION})
 
 

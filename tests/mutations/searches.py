@@ -6,6 +6,7 @@ merely because the patch no longer fits the code.
 
 from __future__ import annotations
 
+import inspect
 import random
 import re
 import shutil
@@ -15,6 +16,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from itertools import count, islice
 from typing import Any, Protocol
+
+import pytest
 
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.simulation.runner import run_seed
@@ -87,8 +90,17 @@ class Script:
                     self.play(seed)
             except self._error as error:
                 if re.search(self._match, str(error)):
-                    return f"run {runs}, seed {seed}: {str(error).splitlines()[0]}"
+                    return f"run {runs}, seed {seed}: {(str(error) or repr(error)).splitlines()[0]}"
         return None
+
+
+class BrokerScript(Script):
+    """A test on the simulated brokers of the unit tests, which have their own seed."""
+
+    def play(self, seed):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            wanted = inspect.signature(self._scenario).parameters.keys() & {"monkeypatch"}
+            self._scenario(**dict.fromkeys(wanted, monkeypatch), **self._settings)
 
 
 class Chaos:

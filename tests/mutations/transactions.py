@@ -1,7 +1,5 @@
 """Mutations of Kafka's transactions. Most are faults that other brokers have shipped."""
 
-import pytest
-
 from bookkeeper.broker.groups.coordinator import Coordinator
 from bookkeeper.streams.compaction.source import Source
 from bookkeeper.streams.reading.decisions import Decisions
@@ -11,7 +9,7 @@ from bookkeeper.streams.topics.transactions.stable import StableOffset
 from tests.unit.broker import test_restored_transactions as restored
 
 from .registry import mutation, returning
-from .searches import Script, Seeds
+from .searches import BrokerScript, Seeds
 
 
 def runs(violation, **options):
@@ -37,14 +35,6 @@ def a_new_leader_forgets_open_transactions(monkeypatch):
 @mutation(runs("aborted read", restoring=True))
 def a_restore_forgets_aborts(monkeypatch):
     monkeypatch.setattr(coordinator, "hidden_row", lambda partition, _: [*partition, []])
-
-
-class BrokerScript(Script):
-    """A test on the simulated brokers of the unit tests, which have their own seed."""
-
-    def play(self, seed):
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            self._scenario(monkeypatch=monkeypatch, **self._settings)
 
 
 EXPIRED_LOG = restored.test_aborts_stay_hidden_after_the_log_has_dropped_their_records

@@ -129,6 +129,14 @@ async def test_batches_behind_one_that_timed_out_get_its_error_until_it_is_store
     assert [await attempt(k, me, sequence) for sequence in (1, 3)] == ["NONE", "OUT_OF_ORDER_SEQUENCE_NUMBER"]
 
 
+@simulated()
+async def test_a_batch_behind_one_for_an_unknown_topic_is_no_gap(k):
+    me = await k.producer_id()
+    assert await attempt(k, me, 0) == "UNKNOWN_TOPIC_OR_PARTITION"
+    await k.create(), await k.send(b"opens a writer")
+    assert [await attempt(k, me, each) for each in (1, 0, 1)] == ["UNKNOWN_TOPIC_OR_PARTITION", "NONE", "NONE"]
+
+
 @simulated(brokers=2)
 async def test_a_new_leader_reports_a_gap_only_for_a_retry(k):
     await k.create()
