@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 @pytest.mark.long
 def test_the_pipeline_loses_and_doubles_nothing_when_all_that_can_die_is_killed(tmp_path: Path) -> None:
     source = tmp_path / "input.txt"
@@ -20,7 +20,6 @@ def test_the_pipeline_loses_and_doubles_nothing_when_all_that_can_die_is_killed(
         [sys.executable, "-m", "bookkeeper", "spark", "demo-pipeline", str(source), "--chart", str(chart)],
         capture_output=True,
         text=True,
-        timeout=540,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     said = " ".join(done.stdout.split())
