@@ -167,7 +167,7 @@ def test_topics_and_groups_return_with_a_backup_of_a_running_cluster(tmp_path):
             consumer.commit(offsets=[ck.TopicPartition("t", 0, 4)], asynchronous=False)
         cluster.stop_broker()
         cluster.add_broker()
-        assert send(cluster.bootstrap_servers, "t", [(None, b"lost", [], 0)]) == [6]
+        assert send(cluster.bootstrap_servers, "t", [(None, b"later", [], 0)]) == [6]
         command(uri, "topic", "create", "later")
         cluster.stop_broker()
         for bookie in cluster.bookies:
@@ -178,10 +178,10 @@ def test_topics_and_groups_return_with_a_backup_of_a_running_cluster(tmp_path):
             cluster.start_bookie(bookie)
         servers = cluster.add_broker()
         assert [each["topic"] for each in command(uri, "topic", "list", "--json")] == ["t"]
-        assert send(servers, "t", [(None, b"new", [], 0)]) == [6]
+        assert send(servers, "t", [(None, b"new", [], 0)]) == [7]
         with closing(confluent_consumer(servers, GROUP)) as consumer:
             consumer.subscribe(["t"])
-            assert [each.value() for each in poll(consumer, 3)] == [b"v", b"in the open segment", b"new"]
+            assert [each.value() for each in poll(consumer, 4)] == [b"v", b"in the open segment", b"later", b"new"]
 
 
 def test_a_topic_is_created_with_a_replication_factor(cluster, servers):

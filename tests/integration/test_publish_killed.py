@@ -1,7 +1,7 @@
 """A publish of more segments than a transaction bears, whose process is killed half-way (spec streams §15.7).
 
-Its ledgers are records of the metadata store only: a publish asks for no more. The publisher is a process of its own
-and kills itself, before or after the commit of one of the parts; another process has to go on.
+Its ledgers are records of the metadata store only; the bookies store its receipts. The publisher is a process of its
+own and kills itself, before or after the commit of one of the parts; another process has to go on.
 
     python -m tests.integration.test_publish_killed URI PART before|after
 """
@@ -12,7 +12,6 @@ import asyncio
 import os
 import signal
 import sys
-from pathlib import Path
 from typing import NoReturn
 
 import pytest
@@ -25,6 +24,7 @@ from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import PublishKey, State
 from bookkeeper.streams.publishing.publisher import SEGMENTS_PER_TRANSACTION, Publisher
+from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.scale import scaled
 
@@ -35,6 +35,12 @@ STREAM, SINK = "much", "nightly"
 KEY = PublishKey(SINK, 0, "one fingerprint")
 
 
+@pytest.fixture
+def uri():
+    with EmbeddedCluster(3) as cluster:
+        yield cluster.uri
+
+
 def drafts() -> dict[str, list[SegmentDraft]]:
     return {STREAM: [SegmentDraft(FIRST_LEDGER + n, 1, 0, 0) for n in range(SEGMENTS)]}
 
@@ -42,9 +48,8 @@ def drafts() -> dict[str, list[SegmentDraft]]:
 async def make_ledgers(uri: str) -> None:
     """Closed ones, with one entry each."""
     driver = open_driver(uri, RealRuntime())
-    await driver.open(create=True)
+    await driver.open()
     try:
-        await driver.admin.init_new_cluster()
         members = {0: (BookieId("a:1"),)}
         for ledger_id in range(FIRST_LEDGER, FIRST_LEDGER + SEGMENTS):
             closed = LedgerMetadata(ledger_id, 1, 1, 1, members, LedgerState.CLOSED, last_entry_id=0, length=20)
@@ -90,9 +95,8 @@ async def publish_and_die(uri: str, part: int, moment: str) -> None:
 )
 @pytest.mark.long
 async def test_a_publish_in_five_parts_is_finished_by_another_process(
-    tmp_path: Path, part: int, moment: str, successor: str
+    uri: str, part: int, moment: str, successor: str
 ) -> None:
-    uri = f"sqlite://{tmp_path}/meta.db"
     await make_ledgers(uri)
     async with opened(uri) as namespace:
         await namespace.create(STREAM)
