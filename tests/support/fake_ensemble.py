@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from bookkeeper.client.adds.pipeline import AddPipeline
 from bookkeeper.client.context import AddSink, ClientContext
+from bookkeeper.client.placement.machines import Machines
 from bookkeeper.client.recovery import recover_ledger
 from bookkeeper.client.wire.add_channel import AddChannel, AddRoute
 from bookkeeper.client.wire.results import default_code, operation_of, result_code
@@ -279,6 +280,7 @@ class FakePlacement:
         self.late: list[BookieId] = []
         """Writable bookies that the watch has not told of yet."""
         self.spans = lambda _acked: True
+        self.machines = Machines(discovery=None)
 
     def new_ensemble(
         self,
