@@ -3,11 +3,11 @@
 import os
 import re
 import subprocess
-import tarfile
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.golden import extract
 from tests.support.programs import require
 from tests.support.waiting import wait_until
 
@@ -30,8 +30,7 @@ def _archive():
 @contextmanager
 def apicurio(directory):
     """Run the registry, and yield the URL of its Confluent API."""
-    with tarfile.open(_archive()) as archive:
-        archive.extractall(directory, filter="data")
+    extract(_archive(), directory)
     jvm = ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
     settings = ["-Dquarkus.http.host=127.0.0.1", "-Dquarkus.http.port=0"]
     command = [require("java"), *jvm, *settings, "-jar", f"apicurio-registry-app-{VERSION}-runner.jar"]
