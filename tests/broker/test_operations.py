@@ -144,6 +144,9 @@ def test_doctor_reports_a_lost_segment_and_then_the_groups_past_the_end():
         assert not {"segment-ledger-missing", "consumer-past-end"} & findings(uri).keys()
         with bookkeeper.sync.connect(uri) as bk, bookkeeper.sync.open_namespace("/streams", client=bk) as ns:
             bk.delete_ledger(ns.info("t/0").segments[-1].ledger_id)
+            for ask in (ns.groups.list, lambda: ns.topics.info("t"), lambda: list(ns.topics.read("t"))):
+                with pytest.raises(bookkeeper.NoSuchLedgerError, match=r"offsets of t/0: .*doctor"):
+                    ask()
         severity, what = findings(uri)["segment-ledger-missing"]
         assert (severity, what[-3:]) == ("danger", "t/0")
         command(uri, "stream", "recover", "--drop-missing", "t/0", "--force")

@@ -178,6 +178,7 @@ async def test_the_doctor_says_what_is_wrong(uri: str, tmp_path: Path) -> None:
     assert (said.code, "nothing needs to be done" in said.out) == (0, True)
     assert "3 writable bookies, 0 read-only, 0 gone" in said.out
     assert "note: no auditor" in said.out
+    assert " [no-auditor]\n" in said.out
     assert "this installation runs " in said.out
     assert (await run("shell", "autorecovery", "-disable", uri=uri)).code == 0
     told = await run("doctor", "--json", uri=uri)

@@ -28,7 +28,6 @@ WITHOUT_COMMAND = {
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "space-held", "space-unreclaimed",  # tests/broker/test_space.py follows the commands of each holder
-    "consumer-past-end",  # names Kafka's tool
 }  # fmt: skip
 
 

@@ -108,7 +108,8 @@ async def test_a_partition_gets_a_last_record_again(op, ns, monkeypatch):
             return await ns.count(name) == len(values) - 1
 
         await until(tombstone_is_gone)
-    assert (await op.findings())["partition-ends-in-gap"]["what"].endswith("t/0, t/2")
+    finding = (await op.findings())["partition-ends-in-gap"]
+    assert (finding["severity"], finding["what"].rpartition(": ")[2]) == ("note", "t/0, t/2")
     for name in "t/0", "t/2":
         await (await op.advice("partition-ends-in-gap")).pipe("stream append", b"unused\n", STREAM=name)
     await op.gone("partition-ends-in-gap")
@@ -138,6 +139,21 @@ async def test_a_topic_is_served_again(op, ns):
         assert message.value() == b"value"
         await asyncio.to_thread(consumer.commit, message, asynchronous=False)
     await op.cured()
+
+
+@follows("consumer-past-end")
+async def test_a_group_past_the_end_skips_no_new_record(op, ns):
+    kafka = pytest.importorskip("confluent_kafka")
+    await op.run("topic create t")
+    async with ns.open_writer("t/0") as writer:
+        await writer.append(encode_keyed(b"unread", b"key"))
+    await (await op.advice("partitions-offline")).start("broker", "--port", port := free_port())
+    await op.gone("partitions-offline")
+    with closing(kafka.Consumer({"bootstrap.servers": f"127.0.0.1:{port}", "group.id": "g"})) as consumer:
+        await asyncio.to_thread(consumer.commit, offsets=[kafka.TopicPartition("t", 0, 5)], asynchronous=False)
+    await (await op.advice("consumer-past-end")).run("group reset", NAME="g", TOPIC="t", TIME="2020-01-01")
+    await op.cured()
+    assert (await ns.groups.info("g")).lag == 1
 
 
 @follows("transaction-open")

@@ -104,7 +104,7 @@ def _lacks_cluster(error: BaseException | None) -> bool:
 
 def _show(diagnosis: Diagnosis) -> None:
     for finding in diagnosis.findings:
-        print_line(f"{finding.severity.name.lower()}: {one_line(finding.what)}")
+        print_line(f"{finding.severity.name.lower()}: {one_line(finding.what)} [{finding.name}]")
         if finding.advice:
             print_line(f"  {one_line(finding.advice)}")
     print_line(f"this installation runs {compiled.describe()}")

@@ -95,7 +95,7 @@ async def _compacted_partitions(namespace: Namespace) -> list[str]:
 
 
 async def _ends_in_gap(stream: Stream) -> bool:
-    """Return whether compaction has removed the last record of a topic's partition, as release 0.3.0 could."""
+    """Return whether compaction has removed the last record of a partition: an aborted one, or any in 0.3.0."""
     written = [each for each in retained(await stream.segments.listed(NEWEST)) if each.records]
     if not written or written[-1].survivors is None:
         return False
@@ -131,9 +131,9 @@ async def _merging_disabled(namespace: Namespace) -> list[Finding]:
 def _missing_last_records(path: str, names: Sequence[str]) -> Finding:
     return Finding(
         "partition-ends-in-gap",
-        Severity.WARNING,
+        Severity.NOTE,  # an ordinary abort causes it, and no record is at risk
         f"compaction has removed the last record of {counted(len(names), 'partition')} in {path}, so groups of "
-        f"kafka-go and KafkaJS show a lag that never ends: {examples(names)}",
+        f"kafka-go and KafkaJS show a lag until the next record: {examples(names)}",
         "produce one record to each of these partitions, such as a tombstone for an unused key: pipe that key to "
         f"`bookkeeper stream append STREAM --keys --tombstones --namespace {shlex.quote(path)}`",
     )

@@ -252,7 +252,8 @@ async def _ahead(
         if lag.committed > lag.end
     ]
     what = f"groups in {namespace.path} have committed past a partition's end, and may skip new records: "
-    advice = "if records were lost, reset each group to the end with `kafka-consumer-groups.sh --reset-offsets`"
+    reset = _command("group reset NAME --topic TOPIC --to time:TIME", namespace.path)
+    advice = f"if records were lost, stop each group, and run {reset} with an ISO time before its first unread record"
     return [Finding("consumer-past-end", Severity.WARNING, what + examples(ahead), advice)] if ahead else []
 
 

@@ -30,7 +30,7 @@ from ..stream import Stream
 from ..writing.arguments import epoch_ms
 from .catalog import Topics
 from .errors import TopicNotFoundError
-from .offsets import Offsets, end_offset, start_offset
+from .offsets import Offsets, offsets_of
 from .topic import Topic
 
 FIRST_RECORDS, BATCH_RECORDS = 25, 500
@@ -80,7 +80,7 @@ async def offsets_from(stream: Stream, start: PartitionStart) -> Offsets:
     """Return the offset that `start` stands for, and the partition's end. Raises `IncorrectParameterError`."""
     history = stream.history
     segments = await history.with_sequence_ids(await history.ends())
-    first, end = await start_offset(history, segments), await end_offset(history, segments)
+    first, end = await offsets_of(stream.name, history, segments)
     stored_end = end
     if (undecided := await history.first_undecided(segments)) is not None:
         end = max(min(end, undecided.offset), first)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from ...errors import StreamNotFoundError
+from ...errors import NoSuchLedgerError, StreamNotFoundError
 from ...metadata.id_blocks import BLOCK_BITS
 from ...metadata.walking import gather_bounded
 from ..formats.segment import SegmentMetadata, Truncation
@@ -68,6 +68,15 @@ async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> i
     return last.sequence_id + await history.cursor(last).records_before(last.following)
 
 
+async def offsets_of(stream: str, history: History, segments: Sequence[SegmentMetadata]) -> Offsets:
+    """Return a partition's start and end. Callers read many partitions, so a missing ledger's error names this one."""
+    try:
+        return Offsets(await start_offset(history, segments), await end_offset(history, segments))
+    except NoSuchLedgerError as error:
+        message = f"cannot read the offsets of {stream}: {error}; run `bookkeeper doctor`"
+        raise type(error)(message, ledger_id=error.ledger_id) from error
+
+
 def epoch_of(ledger_id: int) -> int:
     """Return the Kafka leader epoch of a ledger's records: the id's high bits, which grow after a metadata restore."""
     return min(ledger_id >> BLOCK_BITS, MAX_EPOCH)
@@ -106,7 +115,7 @@ async def stream_offsets(namespace: Streams, stream: str) -> Offsets:
     """Return the start and end offset of a partition's stream. Raises `StreamNotFoundError` and read errors."""
     history = (await Stream.load(namespace.context, stream)).history
     segments = await history.with_sequence_ids(await history.ends())
-    return Offsets(await start_offset(history, segments), await end_offset(history, segments))
+    return await offsets_of(stream, history, segments)
 
 
 async def partition_offsets(namespace: Streams, topic: Topic) -> list[Offsets]:
@@ -129,12 +138,13 @@ async def groups_lag(namespace: Streams, groups: Mapping[str, StoredGroup]) -> d
                 commits.setdefault((name, partition), {})[group_id] = committed
 
     async def read(key: TopicPartition) -> dict[str, Lag]:
+        stream = topics[key[0]].stream(key[1])
         try:
-            history = (await Stream.load(namespace.context, topics[key[0]].stream(key[1]))).history
+            history = (await Stream.load(namespace.context, stream)).history
             segments = await history.with_sequence_ids(await history.ends())
         except StreamNotFoundError:
             return {}  # deleted, and the topic list does not say so yet
-        start, end, lags = await start_offset(history, segments), await end_offset(history, segments), {}
+        (start, end), lags = await offsets_of(stream, history, segments), {}
         for group_id, committed in commits[key].items():
             reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
             lags[group_id] = Lag(committed.offset if reused is None else min(committed.offset, reused), start, end)
