@@ -97,7 +97,7 @@ def publishers_ignore_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def ignoring(self: Publisher, names: Any, timeout: Any) -> Any:
         context = copy(self._context)
-        context.new_lock = lambda directory: Unlocked(context.tree, context.runtime, directory, "nobody")
+        context.new_lock = lambda directory, _role: Unlocked(context.tree, context.runtime, directory, "nobody")
         other = Publisher(context)
         return locked(other, names, timeout)
 
