@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.tree import Delete
 from bookkeeper.simulation.workloads.presets import exactly_once
 from bookkeeper.spark.writing import committing, tasks
@@ -38,7 +41,25 @@ def repeated_epochs_are_published_again(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(tasks, "is_published", lambda *_: False)
 
 
-@mutation(SINKS)
+@contextmanager
+def commits_fail_after_publishing():
+    """Random faults seldom do this, because they already fail the requests that precede the publication."""
+    publish = committing._publish
+
+    async def failing(namespace, *others):
+        await publish(namespace, *others)
+        if namespace.context.runtime.random("late failures").random() < 0.3:
+            raise ServiceUnavailable("the response was lost")
+
+    with patch.object(committing, "_publish", failing), patch.object(exactly_once, "COMMIT_SECONDS", (0.1,)):
+        yield
+
+
+class LateFailures(Seeds):
+    detect = commits_fail_after_publishing()(Seeds.detect)
+
+
+@mutation(LateFailures("sinks", limit=20))
 def abort_deletes_without_checking_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed commit is assumed not to have published its batch."""
     end_runs = committing.end_runs

@@ -6,6 +6,7 @@ import pytest
 
 from bookkeeper.simulation.runner import check_seed
 from bookkeeper.simulation.workloads.options import Options
+from tests.mutations.sinks import commits_fail_after_publishing
 from tests.support.scale import scaled
 
 
@@ -17,6 +18,13 @@ def test_each_batch_is_published_once_when_drivers_and_executors_crash(seed: int
 @pytest.mark.parametrize("seed", range(scaled(1, 11)))
 def test_each_batch_is_published_once_when_the_cluster_fails_too(seed: int) -> None:
     check_seed(seed, Options("sinks"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(scaled(3, 11)))
+def test_aborting_a_published_batch_keeps_its_records(seed):
+    with commits_fail_after_publishing():
+        check_seed(seed, Options("sinks"))
 
 
 @pytest.mark.parametrize("seed", range(scaled(1, 4)))
