@@ -1,6 +1,8 @@
-"""The calls of an etcd connection, on a channel without a server."""
+"""The calls of an etcd connection, and its end, without an etcd."""
 
 import asyncio
+import socket
+import ssl
 from contextlib import asynccontextmanager
 
 import pytest
@@ -9,6 +11,7 @@ from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.etcd.connection import Connection
 from bookkeeper.metadata.etcd.messages import TXN
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.certificates import Pki
 from tests.support.waiting import LONG_SECONDS, until
 
 
@@ -81,3 +84,21 @@ async def test_a_fail_over_ends_a_connecting_write_and_only_a_sent_one_may_have_
         (ServiceUnavailable, True),
         (ServiceUnavailable, False),
     ]
+
+
+async def test_closing_does_not_wait_for_the_member_to_end_tls(tmp_path):
+    pki, context = Pki(tmp_path / "pki"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    own = pki.issue("etcd")
+    context.load_cert_chain(own.certificate, own.key)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(LONG_SECONDS)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        connection = Connection([address], RealRuntime(), {"etcdCaFile": pki.ca}, LONG_SECONDS)
+        accepting = asyncio.to_thread(lambda: context.wrap_socket(listener.accept()[0], server_side=True))
+        silent, protocol = await asyncio.gather(accepting, connection._current().__connect__())
+        with silent:
+            own_socket = protocol.connection._transport.get_extra_info("socket")
+            await connection.close()
+            for _ in range(3):  # a loop that ends runs only a few more iterations
+                await asyncio.sleep(0)
+            assert own_socket.fileno() == -1

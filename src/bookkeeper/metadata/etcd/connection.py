@@ -43,6 +43,15 @@ class QuotaExceeded(StoreRefused):
     """etcd's database is full. The write that filled it may have been applied."""
 
 
+class _AbortingChannel(Channel):
+    """A channel that closes its socket at once. A TLS shutdown waits for the member, and can outlast the event loop."""
+
+    def close(self) -> None:
+        if self._protocol is not None and (transport := getattr(self._protocol.connection, "_transport", None)):
+            transport.abort()
+        super().close()
+
+
 class Connection:
     """A gRPC connection to one member of an etcd cluster.
 
@@ -174,7 +183,7 @@ class Connection:
             context = self.tls.current() if self.tls else None
             if context is not None:
                 context.set_alpn_protocols(["h2"])
-            self._channel = Channel(*self._address(), ssl=context)
+            self._channel = _AbortingChannel(*self._address(), ssl=context)
         return self._channel
 
     def _fail_over(self, channel: Channel, reason: str) -> None:
