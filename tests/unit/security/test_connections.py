@@ -44,6 +44,13 @@ async def test_mutual_tls_with_roles(start, pki, tmp_path, version):
         await assert_refused(bookie, settings, cause)
 
 
+async def test_a_lost_alert_still_points_to_the_certificate(start, pki, monkeypatch):
+    monkeypatch.setattr("bookkeeper.security.transport.TlsTransport._fail", lambda self, _: self._raw.abort())
+    bookie = await start(pki.bookie_settings() | ROLES)
+    await assert_refused(bookie, pki.client_settings("old", expired=True), "perhaps .* rejected our certificate")
+    await assert_refused(bookie, pki.client_settings() | {"tlsClientAuthentication": False}, "perhaps .*tlsKeyStore")
+
+
 async def test_expired_bookie_certificate(start, pki):
     bookie = await start(pki.bookie_settings(expired=True))
     await assert_refused(bookie, pki.client_settings(), "certificate has expired")

@@ -93,6 +93,9 @@ class _Handshake(HandshakeStream):
             if not self._responded:
                 raise  # for example, the bookie is still starting
             reason = f"{'TLS ' * (tls is not None)}handshake failed: {error}"
+            if isinstance(error, ConnectionError) and self.encrypted and not self.tls_failed:
+                # With TLS 1.3 we send before the bookie has judged us, so a reset can overtake its alert.
+                reason += "; perhaps the bookie has rejected our certificate, or requires one"
             if tls is not None and not tls.options.key_store and "requires" in reason:
                 reason += "; set tlsClientAuthentication=true and tlsKeyStore"
             raise SecurityError(reason) from None
