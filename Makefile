@@ -346,7 +346,7 @@ MEASURED ?= 10
 WARM ?= 60
 bench-compare: jdk setup ### full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=60; JDK, Maven)
 	status=0; for case in java features latency repair pulsar; do \
-	  $(BIN)/python -m bench $$case --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --peers 4.17.3 4.18.2 || status=1; \
+	  $(BIN)/python -m bench $$case --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --peers 4.18.2 4.17.3 || status=1; \
 	done; exit $$status
 
 .PHONY: bench-main
@@ -363,7 +363,7 @@ bench-scale: jdk setup ### cost of operations as bookies and streams grow (half 
 
 .PHONY: bench-quick
 bench-quick: jdk setup ### short comparison with Apache BookKeeper and with the last run (JDK, Maven)
-	$(BIN)/python -m bench java --pairs 1 --seconds 3 --warm 8 --preload 0 --directory build/bench-quick
+	$(BIN)/python -m bench java --pairs 1 --java-pairs 1 --seconds 3 --warm 8 --preload 0 --directory build/bench-quick
 
 .PHONY: hostile
 SECONDS_EACH ?= 120

@@ -47,6 +47,7 @@ OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "preload": (int, "entries that each bookie holds beforehand"),
     "baseline": (checkout, "another checkout, on which `make compile` was run"),
     "scale": (positive, "multiplies the amount of data"),
+    "java-pairs": (count, "pairs of the rows with Java's client on both sides, whose ratios are close to 1"),
     "large-pairs": (count, "pairs of the rows that visit every ledger"),
     "ledgers": (count, "number of ledgers"),
     "entries": (count, "number of entries"),
@@ -58,10 +59,14 @@ OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "gb": (positive, "gigabytes of payload"),
 }
 
-_JAVA = {"pairs": 2, "seconds": 15.0, "warm": 60.0, "peers": ["4.17.3"], "preload": 0, "scale": 1.0}
+_JAVA = {"pairs": 2, "seconds": 15.0, "warm": 60.0, "peers": ["4.18.2"], "preload": 0, "scale": 1.0}
 
 CASES = {
-    "java": Case("compare.throughput", "appends and reads against Apache BookKeeper", _JAVA | {"preload": 5_000_000}),
+    "java": Case(
+        "compare.throughput",
+        "appends and reads against Apache BookKeeper",
+        _JAVA | {"preload": 5_000_000, "java-pairs": 5},
+    ),
     "features": Case("compare.features", "striping, tailing, isolation and creates", _JAVA | {"seconds": 5.0}),
     "latency": Case("compare.latency", "append latency at fixed rates on 5,000 ledgers", _JAVA | {"seconds": 10.0}),
     "repair": Case("compare.repair", "re-replication after the loss of a bookie", _JAVA | {"ledgers": 500}),

@@ -85,7 +85,7 @@ class Run:
 
     def perform(self, parts: Mapping[str, Part]) -> None:
         """Run the parts that have not finished with this many pairs."""
-        pairs = sum(getattr(self.options, name, 0) for name in ("pairs", "large_pairs"))
+        pairs = sum(getattr(self.options, name, 0) for name in ("pairs", "java_pairs", "large_pairs"))
         with self._shared_held:
             for name, part in parts.items():
                 if self.results.finished.get(name, -1) < pairs and self._attempt(name, part):

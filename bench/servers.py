@@ -68,7 +68,7 @@ class System(NamedTuple):
 OURS = System("ours")
 
 
-def java(version: str = "4.17.3") -> System:
+def java(version: str = "4.18.2") -> System:
     peer.set_up(version)
     return System(f"Java {version}", version)
 

@@ -30,11 +30,13 @@ def appends(name: str, load: Load, run: Run) -> None:
     clusters, load = shared_clusters(run), scaled(run, load)
     sides = own_appends(run, clusters, load)
     run.compare(f"Own client, {name}", sides)
-    run.compare(f"Java's client, {name}", sides | {OURS.name: java_appends(run, clusters[0], load)})
+    sides[OURS.name] = java_appends(run, clusters[0], load)
+    run.compare(f"Java's client, {name}", sides, run.options.java_pairs)
 
 
-def with_java_client(run: Run, row: str, clusters: list[Cluster], load: Load) -> None:
-    run.compare(row, {cluster.system.name: java_appends(run, cluster, scaled(run, load)) for cluster in clusters})
+def with_java_client(run: Run, row: str, clusters: list[Cluster], load: Load, pairs: int | None = None) -> None:
+    sides = {cluster.system.name: java_appends(run, cluster, scaled(run, load)) for cluster in clusters}
+    run.compare(row, sides, pairs)
 
 
 def one_at_a_time(run: Run) -> None:
@@ -42,7 +44,7 @@ def one_at_a_time(run: Run) -> None:
 
 
 def pulsar_like(run: Run) -> None:
-    with_java_client(run, "Java's client, Pulsar-like", preloaded(run, 5), BROKER_LOAD)
+    with_java_client(run, "Java's client, Pulsar-like", preloaded(run, 5), BROKER_LOAD, run.options.java_pairs)
 
 
 def _reader(run: Run, cluster: Cluster, step: int, window: int) -> Callable[[], Figures]:

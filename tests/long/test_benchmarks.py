@@ -16,7 +16,7 @@ SHORT = "--pairs 1 --seconds 0.5"
 JAVA = f"{SHORT} --warm 0.5 --scale 0.01"
 BASELINE = f"--baseline {shlex.quote(str(ROOT))}"
 ARGUMENTS = {
-    "java": f"{JAVA} --preload 1000",
+    "java": f"{JAVA} --java-pairs 1 --preload 1000",
     "features": JAVA,
     "latency": JAVA,
     "repair": "--pairs 1 --ledgers 20 --only '4 KB'",
