@@ -54,12 +54,16 @@ if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ[PORTS_VARIABLE] = _ports_of_this_process()
 
 
-START_FIRST = ("tests/spark/", "tests/chaos/", "tests/integration/", "tests/conformance/", "tests/unit/metadata/")
-"""Slow directories start first, so that short files fill the gaps at the end of a parallel run."""
+START_FIRST = ("spark", "simulation", "chaos", "integration", "conformance", "unit/metadata")
+"""Slow directories start first, so that short files fill the gaps at the end of a parallel run.
+
+Spark runs beside the simulations, which start no servers. It gives a query's Python process a fixed 10 seconds to
+start, and Linux gives each server's session as much CPU time as all of pytest and Spark together.
+"""
 
 
 def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in START_FIRST])
+    items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{name}/") for name in START_FIRST])
 
 
 @pytest.hookimpl(wrapper=True)
