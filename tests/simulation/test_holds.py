@@ -11,7 +11,7 @@ from bookkeeper.metadata.bookie_records import cluster_directory
 from bookkeeper.metadata.records.store import Table
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 
-from .healing import closed_ledgers
+from .healing import closed_ledgers, healers
 from .scenario import BOOKIES, play
 from .test_empty_bookie import storage
 
@@ -84,6 +84,24 @@ def test_a_hold_ends_when_the_last_bookie_has_reported_and_the_last_ledger_has_m
         await s.check("b1")
 
     play(scenario, bookies=2, settings=SETTINGS)
+
+
+def test_a_hold_ends_although_a_late_bookie_finds_its_ledger_re_replicated():
+    async def scenario(s):
+        await s.cluster.stop_bookie("b3")
+        (ledger,) = await closed_ledgers(s, 1, ensemble=2, write=2, ack=2)
+        await s.cluster.stop_bookie("b1")
+        records = await records_of(s)
+        await s.on("o", records.suspend_gc(Hold("restored", 1)))
+        await s.start("b3")
+        await healers(s, "h")
+        await s.until(lambda: "b1:3181" not in s.stored(ledger).ensemble_at(0))
+        await s.start("b1")
+        assert (await s.on("o", records.status())).reports["b1:3181"].unlisted == [ledger.id]
+        await asyncio.sleep(35)
+        assert await s.on("o", records.status()) is None
+
+    play(scenario, bookies=3, settings=SETTINGS)
 
 
 def test_a_hold_does_not_end_under_a_bookie_without_a_cookie_that_has_just_noticed_the_restore():

@@ -5,6 +5,7 @@ import os
 import pytest
 
 import bookkeeper
+from bookkeeper.bookie.storage.gc.store_guard import REVIEW_SECONDS
 from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command
@@ -18,6 +19,17 @@ async def command(*words):
     ended = await run_command(words, os.environ)
     assert ended.code == 0, ended.err
     return ended.out
+
+
+async def resume_gc(uri):
+    """A bookie that starts late may find its ledgers re-replicated, and reports them until its first review."""
+
+    async def resumes():
+        ended = await run_command(("metadata", "resume-gc", "--uri", uri), os.environ)
+        assert ended.code == 0 or b"whose metadata does not list it" in ended.err, ended.err
+        return ended.code == 0
+
+    await until(resumes, "garbage collection resumes", 3 * REVIEW_SECONDS, pause=5)
 
 
 def write_with_a_replayed_batch(spark, uri, directory, rows):
@@ -49,7 +61,7 @@ async def test_a_cluster_moves_from_sqlite_to_etcd(spark, etcd_server, tmp_path)
         bookie.configuration.write_text(bookie.configuration.read_text().replace(old.uri, uri))
 
     async with LocalCluster(RealRuntime(), tmp_path, 4, uri=uri) as new, bookkeeper.connect(uri) as bk:
-        await command("metadata", "resume-gc", "--uri", uri)
+        await resume_gc(uri)
         ensemble = (await bk.get_ledger_metadata(ledger.id)).ensemble_at(0)
         lost, *other_holders = [bookie for bookie in new.bookies if bookie.id in ensemble]
         await new.kill(lost)

@@ -223,6 +223,7 @@ def resume_gc_command(
         for risk in plan.risks:
             print_notice(risk)
         if plan.risks and not force:
+            print_notice("a ledger that was only re-replicated leaves this list in a few minutes if autorecovery runs")
             fail(f"resuming at {uri} may delete this data for good; save it, then pass --force")
         await admin.resume_gc(plan, force=force)
         print_line(f"garbage collection resumed at {uri}")
