@@ -7,6 +7,7 @@ delete a file that ingest has read in part or not at all.
 import gzip
 import logging.handlers
 import os
+import shutil
 import subprocess
 import time
 from contextlib import contextmanager
@@ -117,6 +118,16 @@ class Logrotate(Writer):
             yield from self._write_some()
         finally:
             self._file.close()
+
+    def move(self):
+        """Stop the daemon, copy its files in any order as `cp -p` does, and let it append to the new log."""
+        self._file.close()
+        paths, outside = sorted(self.path.parent.rglob(f"{self.path.stem}*")), self.path.parent.parent
+        for path in self.rng.sample(paths, len(paths)):
+            tick(outside)
+            shutil.copy2(path, outside / "moving").replace(path)
+        self._file = self.path.open("ab", buffering=0)
+        self.history.append("moved")
 
     def may_pass_for_a_copy(self):
         rotation, log = [[], *self.files][-2:]

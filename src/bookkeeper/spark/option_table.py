@@ -232,8 +232,9 @@ INGEST_OPTIONS = {
                         "cumulative export. With `fileKind=auto`, `skip` also leaves out a file that seems to be the "
                         "next log or export",
         "skipCopies": "With `fileKind=auto`, `false` stores copies of stored files. With `logs`, a rotation with which "
-                      "its log starts counts as a copy from 1 KiB of varied lines on. `true` makes it always one, and "
-                      "`false` only until the log is written to",
+                      "its log starts counts as a copy from 1 KiB of varied lines on. `true` adds shorter ones, and "
+                      "those that were moved with their log before a run saw them. With `false`, it is a copy only "
+                      "until the log is written to",
         "settleTime": "How long a file must be unchanged to count as complete. The default is 60 seconds for a file "
                       "that has grown. For a new one it is zero, or one interval in continuous ingest",
         "recursiveFileLookup": "`true` reads all subdirectories, and takes no columns from their names",

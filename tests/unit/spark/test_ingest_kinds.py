@@ -389,6 +389,54 @@ def test_a_rotation_that_equals_its_untouched_log_waits_for_the_next_line(folder
     assert folder.rows == ["started", "started", "event"]
 
 
+def move_to_another_disk(folder):
+    """Give all files new inodes and birth times, the live log last, and keep their modification times."""
+    old = folder.source.rename(folder.source.with_name("old"))
+    folder.source.mkdir()
+    for path in sorted(old.iterdir(), reverse=True):
+        tick(old.parent)
+        shutil.copy2(path, folder.source)
+
+
+def write_copy(folder, name, content):
+    folder.write({name: gzip.compress(content.encode()) if name.endswith(".gz") else content}, age=50)
+
+
+@pytest.mark.parametrize("name", ["app.log.1", "app.log.1.gz"])
+@pytest.mark.parametrize("end", [200, 300])
+def test_a_known_copy_stays_one_after_its_directory_is_moved(folder, logs, name, end):
+    folder.write({"app.log": text(0, 200)}, age=100)
+    write_copy(folder, name, text(0, 200))
+    logs()
+    move_to_another_disk(folder)
+    for stop in end, 400:
+        assert f"{name}: it is a copy of app.log" in logs({"app.log": text(0, stop)} if stop > 200 else {})
+        assert folder.rows == rows(0, stop)
+
+
+@pytest.mark.parametrize("name", ["app.log.1", "app.log.1.gz"])
+@pytest.mark.parametrize("stored_before", [False, True])
+@pytest.mark.parametrize("option", [{}, {"skipCopies": "true"}])
+def test_an_unknown_copy_that_was_moved_is_reported_or_skipped(folder, logs, name, stored_before, option):
+    if not has_birth_times(folder.source):
+        pytest.skip("the file system has no birth times")
+    folder.write({"app.log": text(0, 200)}, age=100)
+    if stored_before:
+        logs()
+    write_copy(folder, name, text(0, 200))
+    move_to_another_disk(folder)
+    assert ("set skipCopies=true" in logs({"app.log": text(0, 300)}, **option)) == (not option)
+    assert folder.rows == ([] if option else rows(0, 200)) + rows(0, 300)
+
+
+def test_the_birth_of_a_mirrored_log_says_nothing_after_it_has_grown_in_place(folder, logs):
+    folder.write({"app.log": text(0, 200)}, age=100)
+    logs()
+    write_copy(folder, "app.log.1.gz", text(0, 200))
+    logs({"app.log": text(0, 300)})
+    assert folder.rows == rows(0, 300)
+
+
 def test_lines_between_the_copy_and_the_truncation_are_stored_once(folder, logs):
     folder.write({"app.log": text(0, 200)}, age=100)
     logs()

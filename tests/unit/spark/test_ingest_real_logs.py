@@ -134,6 +134,30 @@ def test_a_sample_of_histories_stores_every_line_once_and_in_order(tmp_path, mon
         run_history(tmp_path / str(seed), seed, jvm, monkeypatch)
 
 
+@pytest.mark.parametrize("seed", range(scaled(8, 200)))
+def test_a_log_that_is_rotated_by_copying_is_stored_once_although_it_is_moved(tmp_path, monkeypatch, seed):
+    """Only a log with a fingerprint can be told from a new one after a move. A move and a rotation between the same
+    two runs also need `skipCopies`, because a renamed log with a long banner leaves the same files."""
+    skip_syncs(monkeypatch)
+    rng, folder = random.Random(seed), Folder(tmp_path)
+    writers = iter(lambda: log_writers.Logrotate(folder.source, "app", rng), None)
+    writer = next(each for each in writers if (each.mode, each.style) == ("copy", "events"))
+    options = rng.choice(SOURCES) | rng.choice([{}, {"skipCopies": "true"}])
+
+    def ingest():
+        if "skipCopies" not in options or rng.random() < 0.5:
+            notices = folder.run(fileKind="logs", settle=3600, **options)
+            writer.history.append("run")
+            assert folder.rows == writer.files[0], f"{options} {writer.history} {notices!r}"
+
+    with closing(writer.play()) as steps:
+        for _ in steps:
+            ingest()
+            if rng.random() < 0.3:
+                writer.move()
+                ingest()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(4))
 def test_histories_store_every_line_once_and_in_order(tmp_path, monkeypatch, jvm, first):

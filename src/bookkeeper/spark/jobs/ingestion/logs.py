@@ -356,24 +356,34 @@ class Logs(Rule):
         live, now = with_birth(live), self._known.get(self._matched.get(live.name, ""))
         now = record_of(self._surveys[live.name]) if live.name in self._surveys else now
         last = self._known[self._by_log[log][-1]] if self._by_log.get(log) else None
-        if now is None or (last is not None and last.name == log == live.name and _is_another(last, live)):
+        if now is None or not (now.head or "").startswith(survey.whole.head):
             return False
-        plain = uncompressed(file.name) == file.name
-        older = 0 < file.born < live.born if plain else 0 < file.born <= live.born or file.modified < live.born
-        if older and not _is_mirrored(live):
-            return False
-        if not (now.head or "").startswith(survey.whole.head):
-            return False
+        if (last and last.name == log == live.name and _is_another(last, live)) or _is_born_after(live, file, last):
+            return self._skip_if_moved_copy(survey, live)
         if not self._scanner.starts_with(live, file):
             self._heads[survey.whole.head] += 2  # two files start with these lines and then differ
             return False
-        untouched = live.modified < file.modified and plain and ROTATED.search(file.name)
+        untouched = live.modified < file.modified and uncompressed(file.name) == file.name and ROTATED.search(file.name)
         refilled = live.modified > file.modified and now.length == survey.whole.end.offset
         if untouched or (not refilled and self._stays_a_copy(record_of(survey))):
             self._found.skipped[file.name] = _COPY.format(live.name)
             return True
         recent = last is not None and file.modified >= last.modified
         if recent and not refilled and live.name == log and self._scanner.options.get("skipCopies") is None:
+            self._warn(_MAYBE_COPY, live.name, file.name)
+        return False
+
+    def _skip_if_moved_copy(self, survey: Survey, live: SourceFile) -> bool:
+        """Leave out a copy although its log is a newer file, as after a move to another disk. The next log with the
+        same banner looks no different, so only the checkpoint or `skipCopies` can show that it is a copy."""
+        file, options = survey.file, self._scanner.options
+        renamed = 0 < file.born < live.born and not _is_mirrored(file) and not _is_mirrored(live)
+        if renamed or not (self._has_fingerprint(record_of(survey)) and self._scanner.starts_with(live, file)):
+            return False
+        if options.flag("skipCopies", (survey.whole.digest, file.modified) in self._copies):
+            self._found.skipped[file.name] = _COPY.format(live.name)
+            return True
+        if options.get("skipCopies") is None:
             self._warn(_MAYBE_COPY, live.name, file.name)
         return False
 
@@ -529,9 +539,18 @@ def _is_another(old: FileRecord, file: SourceFile) -> bool:
     return old.born != file.born if old.born and file.born else old.inode != file.inode
 
 
-def _is_mirrored(file: SourceFile) -> bool:
+def _is_mirrored(file: SourceFile | FileRecord) -> bool:
     """Return whether a file was copied with its time, as by `rsync -t`, which replaces it whenever it has grown."""
     return file.born > file.modified
+
+
+def _is_born_after(live: SourceFile, rotation: SourceFile, last: FileRecord | None) -> bool:
+    """Return whether birth times show that a log was created after a rotation. `last` is the log's newest record."""
+    if _is_mirrored(live) or (last is not None and _is_same_file(last, live) and _is_mirrored(last)):
+        return False
+    if uncompressed(rotation.name) == rotation.name:
+        return 0 < rotation.born < live.born
+    return 0 < rotation.born <= live.born or rotation.modified < live.born
 
 
 def _is_replaced(old: FileRecord, file: SourceFile) -> bool:
