@@ -231,10 +231,10 @@ INGEST_OPTIONS = {
         "changedFiles": "`store` stores an edited file in full. `accept` stores the new and corrected rows of a "
                         "cumulative export. With `fileKind=auto`, `skip` also leaves out a file that seems to be the "
                         "next log or export",
-        "skipCopies": "With `fileKind=auto`, `false` stores copies of stored files. With `logs`, a rotation with which "
-                      "its log starts counts as a copy from 1 KiB of varied lines on. `true` adds shorter ones, and "
-                      "those that were moved with their log before a run saw them. With `false`, it is a copy only "
-                      "until the log is written to",
+        "skipCopies": "With `fileKind=auto`, `false` stores copies of stored files. With `logs`, it applies when "
+                      "a log starts with all of a rotation. By default, that rotation is skipped if it has 1 KiB of "
+                      "varied lines, unless the log was also moved since the last run. `true` skips it after a move "
+                      "too, and skips a shorter one without a move. `false` stores it once the log is written to",
         "settleTime": "How long a file must be unchanged to count as complete. The default is 60 seconds for a file "
                       "that has grown. For a new one it is zero, or one interval in continuous ingest",
         "recursiveFileLookup": "`true` reads all subdirectories, and takes no columns from their names",

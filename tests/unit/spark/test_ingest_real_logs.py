@@ -134,14 +134,18 @@ def test_a_sample_of_histories_stores_every_line_once_and_in_order(tmp_path, mon
         run_history(tmp_path / str(seed), seed, jvm, monkeypatch)
 
 
+def copied_log(folder, rng):
+    writers = iter(lambda: log_writers.Logrotate(folder.source, "app", rng), None)
+    return next(each for each in writers if (each.mode, each.style) == ("copy", "events"))
+
+
 @pytest.mark.parametrize("seed", range(scaled(8, 200)))
 def test_a_log_that_is_rotated_by_copying_is_stored_once_although_it_is_moved(tmp_path, monkeypatch, seed):
     """Only a log with a fingerprint can be told from a new one after a move. A move and a rotation between the same
     two runs also need `skipCopies`, because a renamed log with a long banner leaves the same files."""
     skip_syncs(monkeypatch)
     rng, folder = random.Random(seed), Folder(tmp_path)
-    writers = iter(lambda: log_writers.Logrotate(folder.source, "app", rng), None)
-    writer = next(each for each in writers if (each.mode, each.style) == ("copy", "events"))
+    writer = copied_log(folder, rng)
     options = rng.choice(SOURCES) | rng.choice([{}, {"skipCopies": "true"}])
 
     def ingest():
@@ -156,6 +160,25 @@ def test_a_log_that_is_rotated_by_copying_is_stored_once_although_it_is_moved(tm
             if rng.random() < 0.3:
                 writer.move()
                 ingest()
+
+
+@pytest.mark.parametrize("seed", range(scaled(8, 200)))
+def test_each_repeat_after_a_move_is_reported_and_the_advice_ends_them(tmp_path, monkeypatch, seed):
+    skip_syncs(monkeypatch)
+    rng, folder = random.Random(seed), Folder(tmp_path)
+    writer, options, read = copied_log(folder, rng), dict(rng.choice(SOURCES)), 0
+    with closing(writer.play()) as steps:
+        for _ in steps:
+            if rng.random() < 0.3:
+                writer.move()
+            if rng.random() < 0.4:
+                folder.rows, new, read = [], writer.files[0][read:], len(writer.files[0])
+                notices = folder.run(fileKind="logs", settle=3600, **options)
+                writer.history.append(f"run {options}")
+                advised = "set skipCopies=true" in notices
+                assert set(new) <= set(folder.rows)
+                assert advised or folder.rows == new, f"{writer.history} {notices!r}"
+                options |= {"skipCopies": "true"} if advised and rng.random() < 0.5 else {}
 
 
 @pytest.mark.long

@@ -188,7 +188,7 @@ IntervalOption = Annotated[float, duration_option("--interval", help="With --fol
 @app.command()
 def ingest(
     source: Annotated[str, typer.Argument(help="A file, directory or glob pattern; with -f jdbc, a table name.")],
-    stream: Annotated[str, typer.Argument(help="Target stream or Kafka topic. A new name creates a stream.")],
+    stream: Annotated[str, typer.Argument(help="Stream or topic. A new stream needs an existing namespace.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     once: ExactlyOnceOptions,

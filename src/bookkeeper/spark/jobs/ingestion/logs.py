@@ -56,7 +56,7 @@ _GONE = (
 _MAYBE_COPY = "{} starts with all of {} and is stored as the next log; if rotation only copies it, set skipCopies=true"
 _MAYBE_NEXT = (
     "{} starts with all {:,} bytes stored from {}, and counts as that file; if rotation had deleted that one, these "
-    "bytes are new and were not stored, so keep more rotations"
+    "bytes are new and were not stored, so keep more rotations. If it was only moved, nothing is missing"
 )
 _COPY = "it is a copy of {}"
 _FOREIGN = "it is named like a rotation of {}, but does not come from it; add it to the source to store it"
@@ -81,6 +81,7 @@ class Logs(Rule):
         versions = {_version(self._known[key]): key for key in present if self._known[key].state == FileState.STORED}
         copies = {_version(each): each for each in self._copies.values() if self._stays_a_copy(each)}
         self.unrecognised = []
+        self._moved: set[str] = set()  # the live logs that are new files, but start with a copy of themselves
         self._unproven: dict[str, tuple[FileRecord, SourceFile]] = {}  # by key, the matches that may be coincidences
         for file in self.files:
             twin = self._source.files.get(uncompressed(file.name), file)
@@ -169,7 +170,7 @@ class Logs(Rule):
         log = self._log_of(old.name)
         if file.modified <= old.modified or (file.path == old.path and file.name != old.name):
             return True  # it has not been written to since, or the whole source was moved
-        if file.name != log and _is_same_file(old, file):
+        if (file.name != log and _is_same_file(old, file)) or (file.name == old.name and file.name in self._moved):
             return True
         reused = file.name != log and self._source.follows(log)  # the next rotation may get its name and inode
         if file.name == old.name and not (reused or _is_replaced(old, file) or self._rotations_between(old, file)):
@@ -186,6 +187,8 @@ class Logs(Rule):
         old, log = self._known[key], self._log_of(self._known[key].name)
         replaced = bool(old.born and file.born) and _is_replaced(old, file)
         rewritten = old.state in STORED_STATES and self._has_fingerprint(old)  # as by rsync without -t
+        if file.name == old.name == log and old.state in STORED_STATES and _is_long_and_varied(old):
+            rewritten = rewritten or self._scanner.options.flag("skipCopies", False)
         if replaced and file.name in (log, log + IN_TRANSIT) and not rewritten:
             return True
         sibling = file.name == old.name != log and not _is_rotated(old.name, old) and not _is_replaced(old, file)
@@ -337,11 +340,9 @@ class Logs(Rule):
             self._take(key, continuing[self._known[key].digest], allowed)
 
     def _has_fingerprint(self, known: FileRecord) -> bool:
-        """Return whether no other log can have a file's content by chance: it is not short, most of its first lines
-        differ from each other, as timestamps make them, and at most one stored file starts with them."""
-        lines = re.findall("." * HEAD_DIGITS, known.head or "")
-        varied = len(lines) > 1 and 2 * len(set(lines)) > len(lines)
-        return known.length >= FINGERPRINT_BYTES and varied and self._heads[known.head] <= 1
+        """Return whether no other log can have a file's content by chance: it is long and varied, and at most one
+        stored file starts with its first lines."""
+        return _is_long_and_varied(known) and self._heads[known.head] <= 1
 
     def _stays_a_copy(self, copy: FileRecord) -> bool:
         """Return whether a log that starts with all of `copy` cannot have been truncated and filled again."""
@@ -376,11 +377,12 @@ class Logs(Rule):
     def _skip_if_moved_copy(self, survey: Survey, live: SourceFile) -> bool:
         """Leave out a copy although its log is a newer file, as after a move to another disk. The next log with the
         same banner looks no different, so only the checkpoint or `skipCopies` can show that it is a copy."""
-        file, options = survey.file, self._scanner.options
+        file, copy, options = survey.file, record_of(survey), self._scanner.options
         renamed = 0 < file.born < live.born and not _is_mirrored(file) and not _is_mirrored(live)
-        if renamed or not (self._has_fingerprint(record_of(survey)) and self._scanner.starts_with(live, file)):
+        if renamed or not (_is_long_and_varied(copy) and self._scanner.starts_with(live, file)):
             return False
-        if options.flag("skipCopies", (survey.whole.digest, file.modified) in self._copies):
+        if options.flag("skipCopies", (copy.digest, file.modified) in self._copies and self._has_fingerprint(copy)):
+            self._moved.add(live.name)
             self._found.skipped[file.name] = _COPY.format(live.name)
             return True
         if options.get("skipCopies") is None:
@@ -431,6 +433,9 @@ class Logs(Rule):
             live = old.name == log and key == self._by_log[log][-1]
             if live and old.lines != [] and not any((old.head or "").startswith(head) for head in copied):
                 self._warn(_GONE, log)
+            repeated = live and log in self._free and old.digest in self._free[log].resumes
+            if repeated and _is_long_and_varied(old) and self._scanner.options.get("skipCopies") is None:
+                self._warn(_MAYBE_COPY, log, "its earlier file")
 
 
 class _LogFiles:
@@ -528,6 +533,12 @@ class _LogFiles:
 def _is_rotated(name: str, known: FileRecord | None) -> bool:
     """Return whether a file was renamed by a rotation. `app-2.log` may also be another live log beside `app.log`."""
     return uncompressed(name) != name or bool(ROTATED.search(name) or (known and known.original))
+
+
+def _is_long_and_varied(known: FileRecord) -> bool:
+    """Return whether a file is not short, and most of its first lines differ, as timestamps make them."""
+    lines = re.findall("." * HEAD_DIGITS, known.head or "")
+    return known.length >= FINGERPRINT_BYTES and len(lines) > 1 and 2 * len(set(lines)) > len(lines)
 
 
 def _is_same_file(old: FileRecord, file: SourceFile) -> bool:
