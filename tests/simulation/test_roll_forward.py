@@ -196,8 +196,10 @@ async def test_a_changed_ensemble_is_found_although_a_bookie_is_gone(site, quoru
     assert (await site.admin.plan_resume_gc()).risks == ()
 
 
+@pytest.mark.parametrize("has_receipts", [False, True])
 @simulated
-async def test_streams_that_shared_a_name_stay_apart_through_interruptions(site):
+async def test_streams_that_shared_a_name_stay_apart_through_interruptions(site, has_receipts):
+    site.ns.context.decisions.enabled = has_receipts
     for name in ("a", "b", "recreated", "deleted"):
         await site.write(name, name[0])
     await site.ns.delete("deleted")
@@ -222,9 +224,10 @@ async def test_streams_that_shared_a_name_stay_apart_through_interruptions(site)
         if not attempt.cancelled():
             break
     assert attempts > 5
-    [aside] = [each.name for each in attempt.result().streams if each.former_name == "recreated"]
+    aside = {each.name: "r" for each in attempt.result().streams if each.former_name == "recreated"}
+    assert len(aside) == (not has_receipts)
     found = {name: await site.read(name) async for name in site.ns.list()}
-    assert found == {"a": "b12", "b": "a12", "recreated": "12", aside: "r"}
+    assert found == {"a": "b12", "b": "a12", "recreated": "12"} | aside
 
 
 @simulated
@@ -410,13 +413,14 @@ async def test_segments_of_older_writers_leave_a_reported_gap_that_keeps_its_off
 
 
 @simulated
-async def test_a_start_that_was_deleted_since_the_backup_stops_no_reader(site):
+async def test_a_start_that_was_deleted_without_a_receipt_stops_no_reader(site):
+    site.ns.context.decisions.enabled = False
     await site.write("a", "a")
     await site.back_up()
     await site.write("a", "b", "c", "d")
     await site.ns.truncate("a", Position(4, 0, 0), delete=True)
     await asyncio.sleep(GC_SECONDS)
-    assert (await site.recover())["a"].gaps == ((1, 2),)
+    assert (await site.recover())["a"].gaps == ((0, 2),)
     assert [each[0] for each in await site.records("a")] == [3]
 
 

@@ -6,6 +6,7 @@ from ..autorecovery.renames import Renamed
 from ..autorecovery.unrecoverable import Loss
 from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
+from ..streams.restoring.expiring import Expiring
 from ..streams.restoring.report import RestoredStream, RollForwardReport
 from .admin import Admin, connect_admin
 from .backup.files import BackupInfo, verify_backup
@@ -50,6 +51,7 @@ __all__ = [
     "RestoreResult",
     "RestoredStream",
     "ResumeGcPlan",
+    "Expiring",
     "RollForwardReport",
     "SettingsResult",
     "Severity",

@@ -128,6 +128,7 @@ class Broker:
         try:
             self._gate.stops_readers = True
             await self._gate.check()
+            self._shut_out_if_restored()
             await self.authorizer.start()
             if self.service.users and not (await self._stored_users.refresh() or self.config.sasl_users_file):
                 log.warning("there are no SASL users, so no client can log in: see `bookkeeper user set`")
@@ -143,7 +144,7 @@ class Broker:
             self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
-        self.service.tasks.spawn(repeat("following a restore", self._gate.follow, 1.0), name="restore")
+        self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()
         self.cleaner.start()
@@ -167,6 +168,21 @@ class Broker:
             while self.service.connections and self.runtime.now() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         await self.service.tasks.close()
+
+    def _shut_out_if_restored(self) -> None:
+        if self._gate.pending and (self.authorizer.enabled or self.service.users):
+            self.service.awaits_revocations = True
+            for connection in list(self.service.connections):
+                connection.abort()
+
+    async def _follow_restore(self) -> None:
+        """Roll a restored store forward, and admit clients once this broker has the resulting ACLs and users."""
+        self._shut_out_if_restored()
+        await self._gate.follow()
+        if self.service.awaits_revocations and not self._gate.pending:
+            await self.authorizer.refresh()
+            await self._stored_users.refresh()
+            self.service.awaits_revocations = False
 
     async def _listen(self, listener: Listener) -> None:
         wildcard = listener.host in ("", "0.0.0.0", "::")

@@ -184,10 +184,15 @@ def restore_command(
     print_line(f"restored to {uri}: {_describe(backup)}")
     review = "`bookkeeper doctor`" if no_roll_forward else "`bookkeeper metadata roll-forward`"
     print_line("Garbage collection is suspended. Next steps (see docs/deployments/restore.md):")
-    print_line("1. Repeat any revocation of ACLs or users since the backup.")
-    print_line("2. Start all nodes or bookies." + ("" if no_roll_forward else " Streams get their newer records back."))
-    print_line(f"3. Run {review} to see what is missing, and repeat those changes.")
-    print_line("4. Run `bookkeeper metadata resume-gc` and `bookkeeper doctor`, and start the applications.")
+    steps = [
+        "Start all nodes or bookies." + ("" if no_roll_forward else " Newer records and changes come back."),
+        f"Run {review} to see what is missing, and repeat those changes.",
+        "Run `bookkeeper metadata resume-gc` and `bookkeeper doctor`, and start the applications.",
+    ]
+    if result.may_lack_revocations:
+        steps.insert(0, "Repeat any revocation of ACLs or users since the backup.")
+    for number, step in enumerate(steps, 1):
+        print_line(f"{number}. {step}")
 
 
 @app.command("roll-forward")
@@ -208,6 +213,7 @@ def resume_gc_command(
     force: Annotated[
         bool, typer.Option("--force", help="Resume even if bookies will delete data or have not reported.")
     ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
 ) -> None:
     """Let bookies delete ledgers again after a restore, resume retention and compaction, and open new topics."""
     uri = cluster.target()
@@ -218,10 +224,15 @@ def resume_gc_command(
             return
         if plan.report:
             print_line(str(plan.report))
+        for each in plan.expiring:
+            print_line(f"after resuming, {each}")
         if plan.warning:
             print_notice(f"warning: {plan.warning}")
         for risk in plan.risks:
             print_notice(risk)
+        if dry_run:
+            print_line(f"garbage collection is still suspended at {uri}")
+            return
         if plan.risks and not force:
             print_notice("a ledger that was only re-replicated leaves this list in a few minutes if autorecovery runs")
             fail(f"resuming at {uri} may delete this data for good; save it, then pass --force")

@@ -285,6 +285,7 @@ def list_groups(at: NamespaceOptions, as_json: JsonOption = False) -> None:
         print_json(
             [
                 {"group": e.name, "members": e.members, "topics": e.topics, "lag": e.lag, "uncommitted": e.uncommitted}
+                | ({"unreadable": e.unreadable} if e.unreadable else {})
                 for e in groups
             ]
         )

@@ -1,6 +1,7 @@
 """The status that each machine publishes about its rotating metadata backups, for `doctor` and the metrics.
 
     <cluster directory>/backups/<series>    a JSON object with `"v": 1` and the fields of `BackupStatus`
+    <cluster directory>/backup-request      the time in milliseconds at which a change last needed a backup at once
 
 The records are not part of a backup. So a machine that finds its own record missing or outdated knows that the store
 was restored.
@@ -101,6 +102,16 @@ async def remove_status(driver: MetadataDriver, series: str) -> None:
     """Delete the status of a retired machine's series, if it exists. Raises `MetadataError`."""
     with suppress(NoSuchRecord):
         await driver.tree.delete(f"{await _directory(driver)}/{series}")
+
+
+async def request_backup(driver: MetadataDriver, now_ms: int) -> None:
+    """Ask every machine that takes rotating backups for one now. Raises `MetadataError`."""
+    await driver.tree.make(path := await request_path(driver))
+    await driver.tree.write(path, b"%d" % now_ms)
+
+
+async def request_path(driver: MetadataDriver) -> str:
+    return f"{await cluster_directory(driver)}/backup-request"
 
 
 async def _directory(driver: MetadataDriver) -> str:

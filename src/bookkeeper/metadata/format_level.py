@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 LISTS_IN_PARTS, CONSUMER_PROTOCOL = 1, 2
 """The levels that exclude the releases up to 0.4.0, and up to 0.5.0. A cluster without the record has level 0."""
 
+DECISION_RECEIPTS = CONSUMER_PROTOCOL
+"""The level from which every client stores receipts for its deletions and other decisions."""
+
 FORMAT_LEVEL = CONSUMER_PROTOCOL
 """The level of this release's formats."""
 

@@ -5,6 +5,7 @@ They are below `roll-forward` in the cluster directory, and last until garbage c
     state            the progress; it counts only together with the hold that it names
     baseline/<n>     what the backup knew of each stream
     found/<hash>     ids of the ledgers to examine, from the restore and from each bookie
+    moved/<hash>     ids of the ledgers that a bookie holds although their metadata does not list it
     settled/<hash>   ids of the ledgers that are back in a stream, or may be deleted
     report/<n>       the result
     lock             held by the client that does the work
@@ -25,7 +26,7 @@ from ..record_format import RecordFormat, Style
 from .api import Version, Versioned
 from .tree import RecordTree
 
-BASELINE, FOUND, SETTLED, REPORT = "baseline", "found", "settled", "report"
+BASELINE, FOUND, MOVED, SETTLED, REPORT = "baseline", "found", "moved", "settled", "report"
 
 PAGE_IDS = 10_000
 PAGE_BYTES = 200_000
@@ -105,7 +106,7 @@ class RollForwardRecords:
         if await self._tree.get(self._directory, fresh=True) is None:
             return
         await self._delete([self.state_path])
-        for name in (BASELINE, FOUND, SETTLED, REPORT):
+        for name in (BASELINE, FOUND, MOVED, SETTLED, REPORT):
             await self._delete([*await self._pages(name), f"{self._directory}/{name}"])
         await self._delete([self.lock_path, self._directory])
 

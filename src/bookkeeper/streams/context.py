@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..client.client import BookKeeper
 from ..errors import Unsupported
 from ..metadata.tree import RecordTree
+from .decisions import DecisionReceipts
 from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
@@ -42,6 +43,7 @@ class NamespaceContext:
         self.ledgers = StreamLedgers(client, replication or Replication())
         self.defaults = SettingsRecord(tree, path)
         self.notices = Notices(tree, path)
+        self.decisions = DecisionReceipts(client, path, self.default_receipts)
         self._uses_stored_replication = replication is None
         self._client_id = client_id or self.runtime.hostname()
 
@@ -80,6 +82,10 @@ class NamespaceContext:
     def receipts(self, policy: StreamPolicy) -> Receipts:
         """Return the namespace's receipts. New ones are replicated like the segments of a stream with this policy."""
         return Receipts(self.client, self.tree, self.path, self.ledgers_for(policy))
+
+    async def default_receipts(self) -> Receipts:
+        """Return the receipts, with the replication of the namespace's default policy."""
+        return self.receipts(await self.defaults.own_policy())
 
     async def ledgers_of(self, name: str) -> StreamLedgers:
         """Return the ledger factory for a stream's new segments."""

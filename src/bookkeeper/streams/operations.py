@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
@@ -30,6 +30,7 @@ from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
+from .formats.label import Action, Decision
 from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata
 from .guards import Guards
@@ -60,7 +61,7 @@ from .segments.ledgers import Replication
 from .segments.orphans import GRACE_SECONDS
 from .segments.store import SegmentStore
 from .settings import require_columns
-from .stream import Stream, rename_stream
+from .stream import Stream, changing_settings, rename_stream
 from .writing.writer import StreamWriter
 
 log = logging.getLogger(__name__)
@@ -169,9 +170,13 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         self.context.check_writable()
         if not ignore_topic:
             await self._guards.check_name(name)
-        await self.context.logs.create(name, exist_ok=exist_ok)
+        records = await self.context.logs.create(name, exist_ok=exist_ok)
         if row is not None:
             await self.context.settings(name).change_schema(row, require_columns)
+        if records.retired and not exist_ok:  # a restore that repeats the name's deletion must also repeat this
+            with suppress(StreamNotFoundError):
+                created = await Stream(self.context, self.context.logs, records).describe()
+                await self.context.decisions.store(Decision(Action.SETTINGS, [created]))
 
     async def exists(self, name: str) -> bool:
         """Return whether the stream exists. Raises `InvalidStreamNameError`."""
@@ -196,7 +201,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         stream = await Stream.load(self.context, name, life)
         if not ignore_topic:
             await self._guards.check_removal(name)
-        await stream.delete(await stream.lock(lock_timeout))
+        await stream.delete_with_receipt(await stream.lock(lock_timeout))
 
     async def rename(
         self, old: str, new: str, *, lock_timeout: float | None = 30.0, ignore_topic: bool = False
@@ -507,10 +512,13 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         self, policy: StreamPolicy, name: str | None, ignore_topic: bool, *, sets_retention: bool
     ) -> None:
         self.context.check_writable()
-        settings = self.context.defaults if name is None else (await self._to_open(name)).settings
+        stream = None if name is None else await self._to_open(name)
         if name is not None and not ignore_topic:
             policy = await self._guards.checked_policy(name, policy)
-        await settings.set_policy(policy, sets_retention=sets_retention)
+        async with changing_settings(self.context, stream):
+            await (stream.settings if stream else self.context.defaults).set_policy(
+                policy, sets_retention=sets_retention
+            )
         for warning in await policy_warnings(self.context, policy):
             log.warning("%s: %s", name or self.path, warning)
 
@@ -531,7 +539,9 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         Earlier rows read as null in new columns. Open writers keep the schema that they opened with. Idempotent.
         Raises `StreamNotFoundError`; `SchemaError` for an invalid type, a conflict or a stream with untyped records.
         """
-        return await self.context.settings(name).change_schema(parse_columns(columns), StreamSchema.with_columns)
+        row, stream = parse_columns(columns), await self._writable(name)
+        async with changing_settings(self.context, stream):
+            return await stream.settings.change_schema(row, StreamSchema.with_columns)
 
     # --- helpers ---
 

@@ -8,8 +8,8 @@ So a decision made for one stream is never applied to its successor (spec stream
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -21,8 +21,9 @@ from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
 from .context import NamespaceContext
 from .dlsn import DLSN
+from .errors import SegmentFormatError
 from .formats.keyed import Codec
-from .formats.label import Kind, Label, StreamLabel
+from .formats.label import Action, Cut, Decision, Kind, Label, StreamLabel
 from .formats.segment import NO_LEDGER, SegmentMetadata, decode_segment
 from .named_segments import NamedSegments
 from .names.lock import LogLock
@@ -39,7 +40,7 @@ from .reading.subscriptions import Subscriptions
 from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.offloaded import OffloadIndex, encode_offloaded
 from .retention.policies import COMPACTION, StreamPolicy
-from .retention.truncation import Retained, Truncation
+from .retention.truncation import CutReceipts, Retained, Truncation
 from .segments.abandoned import Abandoned
 from .segments.ledgers import LedgerCheck, is_unused, stores
 from .segments.orphans import GRACE_SECONDS
@@ -98,6 +99,19 @@ class Stream:
     async def name_was_used(self) -> bool:
         """Return whether this stream's name may have belonged to an earlier stream that had segments."""
         return await self.context.tree.get(self.paths.retired) is not None
+
+    async def describe(self) -> StreamLabel:
+        """Return what a receipt says of the stream: its identity, its settings and its last completed segment. A
+        damaged part is left out, because such a stream can still be deleted."""
+        found = StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
+        with suppress(StreamMetadataError):
+            found = await self.settings.describe(self.records)
+        with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
+            completed = [each for each in await self.segments.listed(NEWEST) if each.completed]
+            if completed and completed[-1].sequence_id >= 0:
+                found = found.with_segments(completed[-1])
+        await self.segments.check_identity()
+        return found
 
     # --- the write lock, and the operations that need it ---
 
@@ -192,6 +206,22 @@ class Stream:
         tasks = self.context.client.context.tasks
         return Abandoned(tasks, self.context.tree, self.paths, self.segments, partial(self.recover, 0))
 
+    async def delete_with_receipt(self, lock: LogLock) -> None:
+        """Like `delete`, for a stream that is not deleted as part of its topic."""
+
+        async def deleted() -> Decision:
+            return intent
+
+        async def kept() -> Decision:
+            return Decision(Action.SETTINGS, [await self.describe()])
+
+        try:
+            intent = Decision(Action.DELETION, [await self.describe()])
+            async with self.context.decisions.around(intent, deleted, kept):
+                await self.delete(lock)
+        finally:
+            await lock.release()
+
     async def delete(self, lock: LogLock) -> None:
         """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
         context = self.context
@@ -284,9 +314,16 @@ class Stream:
 
     def truncation(self) -> Truncation:
         """Return the object that truncates this stream. It deletes data, so it does not trust the cached segments."""
-        self.context.check_writable()
+        context = self.context
+
+        async def store(cut: Cut) -> str | None:
+            return await context.decisions.store(Decision(Action.TRUNCATION, [await self.describe()], cut=cut))
+
+        context.check_writable()
+        is_internal = self.name.startswith(f"{GROUP_LOGS}/")  # a restore reads these logs' truncated segments
+        receipts = None if is_internal else CutReceipts(store, context.decisions.discard)
         return Truncation(
-            self.context.tree, self.paths, self.context.ledgers, self.records.life, self.producers.preserve
+            context.tree, self.paths, context.ledgers, self.records.life, self.producers.preserve, receipts
         )
 
     async def truncate(self, before: DLSN, *, delete: bool = False) -> Retained:
@@ -298,7 +335,7 @@ class Stream:
             if undecided := await self.history.first_undecided(await self.segments.listed(NEWEST)):
                 before = min(before, undecided.position)
         await self.warn_of_unread(before)
-        begins = await truncation.truncate(before.tagged(None))
+        begins = await truncation.truncate(before.tagged(None), frees=delete)
         return Retained(begins, await truncation.free() if delete else ())
 
     async def release_offloaded(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
@@ -372,6 +409,22 @@ class Stream:
                 await self.recover(0)
 
 
+@asynccontextmanager
+async def changing_settings(context: NamespaceContext, stream: Stream | None) -> AsyncIterator[None]:
+    """Store a receipt for the block's change of a stream's settings, or with None of the namespace's."""
+
+    async def describe() -> Decision:
+        if stream is not None:
+            return Decision(Action.SETTINGS, [await stream.describe()])
+        [(defaults, stamp)] = await NamespaceSettings(context.tree, context.path).stamped(None)
+        return Decision(Action.SETTINGS, defaults=defaults, stamp=stamp)
+
+    context.check_writable()
+    await context.gate.enter()  # or rolling forward would replace the new settings
+    async with context.decisions.around(await describe(), describe):
+        yield
+
+
 async def rename_stream(context: NamespaceContext, old: str, new: str, lock_timeout: float | None) -> None:
     """Rename a stream under its write lock. Not a `Stream` method, because a half-renamed stream cannot be loaded."""
     context.check_writable()
@@ -384,8 +437,11 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
     try:
         if await OffloadIndex(context.tree, source).load():
             raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
+        before: list[StreamLabel] = []
+        newest: Sequence[SegmentMetadata] = ()
         with suppress(StreamMetadataError):  # an interrupted rename has passed this check
-            newest = await (await Stream.load(context, old)).segments.listed(NEWEST)
+            stream = await Stream.load(context, old)
+            newest, before = await stream.segments.listed(NEWEST), [await stream.describe()]
             if newest and newest[-1].transactional and not await context.gate.check():
                 raise Unsupported(f"stream {old} cannot be renamed: Kafka's transactions refer to it by its name")
         paths = [each.path for each in await list_leftovers(context.tree, source)]
@@ -398,6 +454,11 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
         settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
         was_used = await context.tree.get(target.retired) is not None
         await context.logs.rename(old, new, lock.member, settings)
+        with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
+            renamed = await Stream.load(context, new)
+            is_same = [*(await renamed.segments.listed(NEWEST))[-1:]] == [*newest[-1:]]  # else their segments tell
+            action = Action.RENAME if is_same else Action.SETTINGS
+            await context.decisions.store(Decision(action, [*before, await renamed.describe()]))
         if was_used:
             log.warning(
                 "an earlier stream may have been named %s: discard its saved positions, which this one accepts", new

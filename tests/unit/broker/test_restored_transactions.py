@@ -38,8 +38,7 @@ async def back_up(k):
     return backup
 
 
-async def lose_store(k, backup, **options):
-    """Restore a backup, and return the report of rolling forward."""
+async def restore_store(k, backup, **options):
     cluster, runtime = k.sim.cluster, k.sim.cluster.client_runtime(CLIENT)
     for name in list(k.brokers.running):
         k.brokers.kill(name)
@@ -50,6 +49,11 @@ async def lose_store(k, backup, **options):
     await driver.close()
     await asyncio.sleep(15)
     k.ns = namespace_of(k.sim, await cluster.client(runtime).__aenter__(), path=k.ns.path)
+
+
+async def lose_store(k, backup, **options):
+    """Restore a backup, and return the report of rolling forward."""
+    await restore_store(k, backup, **options)
     report = await Admin(k.ns.client).roll_forward()
     await k.restart()
     return report
@@ -134,7 +138,8 @@ async def test_a_backup_with_transactions_must_roll_forward(k):
 
 
 @simulated()
-async def test_a_topic_that_was_created_again_leaves_no_aborted_records(k):
+async def test_a_topic_that_was_deleted_without_a_receipt_leaves_no_aborted_records(k):
+    k.ns.context.decisions.enabled = False
     await k.create()
     await transact(p := await producer(k), "a")
     backup = await back_up(k)

@@ -28,10 +28,11 @@ from ...config import ServerConfiguration
 from ...errors import BookKeeperError, text_of
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.backup_status import BackupStatus, publish_status, read_statuses, remove_status
+from ...metadata.backup_status import BackupStatus, publish_status, read_statuses, remove_status, request_path
 from ...metadata.formats.backup import BackupError, Header
 from ...metadata.records.store import StoreRefused
 from ...metadata.restores import RestoreRecords
+from ...metadata.tree import Node
 from ...runtime import NO_SPACE, Runtime, guarded
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..context import AdminContext
@@ -72,6 +73,8 @@ class _Store:
     """The latest backup of this series that the store knows to have started, or 0."""
     machines: int
     """The number of machines that take backups, including this one."""
+    request: Node | None
+    """The latest request for a backup, by a change that has no receipt."""
 
 
 class BackupKeeper:
@@ -101,6 +104,8 @@ class BackupKeeper:
         self._due: float | None = None  # None until the first poll has succeeded
         self._not_before = -math.inf
         self._covered: tuple[int, bool] | None = None  # the bookies and the suspension at the newest backup
+        self._answered: Node | None = None  # the request at the newest backup
+        self._seen: Node | None = None  # the request at the last poll
         self._error = ""
         self._skipped: list[str] = []
         self._retired_since: dict[BackupStatus, float] = {}
@@ -118,9 +123,26 @@ class BackupKeeper:
                             log.warning("no backup was taken, and it will be retried: %s", text_of(error))
                         self._error = text_of(error)
                 until_due = max(self._due or -math.inf, self._not_before) - self._runtime.now()
-                await asyncio.sleep(min(self._polls.next(), until_due if until_due > 0 else self._interval))
+                await self._pause(min(self._polls.next(), until_due if until_due > 0 else self._interval))
         finally:
             await self.aclose()
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait this long, or until a client asks for a backup."""
+        end, driver = self._runtime.now() + seconds, self._new_driver()
+        await asyncio.sleep(min(seconds, POLL.first))  # a burst of requests shares a backup
+        try:
+            with guarded("waiting for a request for a backup"), suppress(BookKeeperError, OSError):
+                async with asyncio.timeout(end - self._runtime.now()):
+                    if seconds > POLL.first and not self._error:
+                        await driver.open()
+                        async with aclosing(driver.tree.watch(await request_path(driver))) as requests:
+                            async for request in requests:
+                                if request != self._seen:
+                                    return
+        finally:
+            await driver.close()
+        await asyncio.sleep(end - self._runtime.now())
 
     async def aclose(self) -> None:
         await self._worker.close()
@@ -153,7 +175,8 @@ class BackupKeeper:
         statuses = await read_statuses(driver)
         own = statuses.pop(self._directory.series, None)
         machines = 1 + sum(each.active(now) for each in statuses.values())
-        return _Store(instance_id, bookies, suspended, own.number if own else 0, machines)
+        request = await driver.tree.get(await request_path(driver), fresh=True)
+        return _Store(instance_id, bookies, suspended, own.number if own else 0, machines, request)
 
     # --- when ---
 
@@ -166,6 +189,9 @@ class BackupKeeper:
         if self._due is None:
             self._due = now + self._resume_schedule(store)
             self._not_before = now + self._random.uniform(0, FIRST_DELAY_SHARE) * self._rest(store)
+        self._seen = store.request
+        if store.request not in (None, self._answered):
+            self._due = now
         changed = self._covered != (store.bookies, store.suspended) or self._went_back(store)
         return now >= self._not_before and (changed or now >= self._due or self._directory.newest is None)
 
@@ -175,6 +201,8 @@ class BackupKeeper:
         if newest is None or newest.entry != self._directory.entries[0]:
             return 0.0
         self._covered = newest.info.bookies, store.suspended and newest.entry.suspect
+        if store.request and store.request.data.isdigit() and int(store.request.data) < newest.info.time_ms:
+            self._answered = store.request
         age = (self._runtime.wall_ms() - newest.info.time_ms) / 1000
         return self._period(store) - age if age >= 0 else 0.0
 
@@ -213,7 +241,7 @@ class BackupKeeper:
             log.warning("that backup is suspect, because %s; %s is kept", doubt, directory.trusted.entry.name)
         if self._covered != (covered := (store.bookies, store.suspended)):
             self._polls.reset()
-        self._covered, self._due = covered, started + share * self._period(store)
+        self._covered, self._answered, self._due = covered, store.request, started + share * self._period(store)
         await directory.rotate()
         with suppress(StoreRefused):
             await self._publish(driver, store, "")

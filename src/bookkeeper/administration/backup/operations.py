@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from ...client.arguments import wrong_type
-from ...client.client import connect
+from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
+from ...metadata.bookie_records import directory_of
+from ...metadata.format_level import DECISION_RECEIPTS, read_format_level
 from ...metadata.formats.backup import Header
 from ...metadata.identity import RESTORING
 from ...metadata.restores import RestoreRecords
 from ...metadata.uri import parse_service_uri
+from ...streams.operations import Streams
+from ...streams.restoring.expiring import Expiring, find_expiring
 from ...streams.restoring.report import RollForwardReport
 from ...streams.restoring.roll_forward import absent_bookies, read_report, roll_forward
+from ...streams.retention.policies import StreamPolicy
+from ...streams.segments.receipts import certain_ms
 from ..context import Operations, operation
 from ..progress import ProgressCallback, ignore
 from .export import write_backup
@@ -50,6 +56,9 @@ class RestoreResult:
     """The namespaces that were not loaded, because the store or an interrupted restore had them already."""
     warning: str | None
     """A risk that ledger ids are issued twice, if the store has one."""
+    may_lack_revocations: bool = field(default=True, compare=False)
+    """Whether removed ACLs and users may stay valid: the restore does not roll forward, or the backup is about a day
+    old or of a cluster that older releases may use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +74,14 @@ class ResumeGcPlan:
     """A risk that ledger ids are issued twice, if the store has one."""
     report: RollForwardReport | None = field(default=None, compare=False)
     """The result of rolling forward, if that has finished."""
+    expiring: tuple[Expiring, ...] = field(default=(), compare=False)
+    """The records that retention is about to delete, if the restore has rolled forward."""
+
+
+def _namespaces(client: BookKeeper, report: RollForwardReport) -> list[Streams]:
+    return [
+        Streams(client, client.context.driver.tree, path, None, None, AsyncExitStack()) for path in report.namespaces
+    ]
 
 
 class Backups(Operations):
@@ -127,7 +144,9 @@ class Backups(Operations):
             ):
                 raise StalePlanError(f"{uri} has changed since the restore was planned; plan again")
             kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward))
-        return RestoreResult(kept, self._driver.restores.id_warning)
+        level = await read_format_level(self._driver.tree, directory_of(self._driver, backup.instance_id))
+        has_receipts = level >= DECISION_RECEIPTS and abs(runtime.wall_ms() - backup.time_ms) <= certain_ms()
+        return RestoreResult(kept, self._driver.restores.id_warning, not (roll_forward and has_receipts))
 
     @operation
     async def roll_forward(self, *, force: bool = False) -> RollForwardReport | None:
@@ -137,12 +156,9 @@ class Backups(Operations):
         `MetadataError` while a bookie has not reported or does not respond. `force` goes on without the bookies that
         are down or have not reported, and gives up the records that only they hold, or that no bookie can read.
         """
-        context, records = self._context, RestoreRecords(self._driver, await self._instance_id())
+        records = RestoreRecords(self._driver, await self._instance_id())
         if (state := await records.roll_forward_state()) and not state.value.done:
-            async with AsyncExitStack() as opened:
-                client = context.connected_client or await opened.enter_async_context(
-                    connect(context.uri, config=context.settings.system_client_settings(), runtime=context.runtime)
-                )
+            async with self._connected() as client:
                 await roll_forward(client, without=await absent_bookies(self._driver, records) if force else None)
         return await read_report(records)
 
@@ -181,6 +197,25 @@ class Backups(Operations):
         if now.risks and not force:
             raise UnsafeOperationError(f"{'; '.join(now.risks)}: save this data, then pass force=True")
         await RestoreRecords(self._driver, plan.instance_id).resume_gc(version)
+        if now.report and now.report.namespaces:
+            async with self._connected() as client:
+                for each in _namespaces(client, now.report):  # the ledgers of repeated deletions
+                    await each.context.receipts(StreamPolicy()).expire(1)
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[BookKeeper]:
+        context = self._context
+        async with AsyncExitStack() as opened:
+            yield context.connected_client or await opened.enter_async_context(
+                connect(context.uri, config=context.settings.system_client_settings(), runtime=context.runtime)
+            )
+
+    async def _expiring(self, report: RollForwardReport | None) -> tuple[Expiring, ...]:
+        if report is None or not report.namespaces:
+            return ()
+        async with self._connected() as client:
+            found = [await find_expiring(each, {*report.uncertain}) for each in _namespaces(client, report)]
+        return tuple(each for some in found for each in some)
 
     async def _suspension(self) -> tuple[ResumeGcPlan, int] | None:
         """Return the current plan for resuming garbage collection, and the version of the record that suspends it."""
@@ -193,7 +228,13 @@ class Backups(Operations):
         report = await read_report(RestoreRecords(self._driver, instance_id))
         if report and report.may_lack_commits and report.unpublished:
             risks.append(f"Spark may have committed {len(report.unpublished):,} staged ledgers that no stream has now")
-        plan = ResumeGcPlan(instance_id, status.hold.value.time_ms, tuple(risks), status.id_warning, report)
+        expiring = await self._expiring(report)
+        risks += [
+            f"{each.name} in {each.namespace} loses records under settings that may be outdated"
+            for each in expiring
+            if each.uncertain
+        ]
+        plan = ResumeGcPlan(instance_id, status.hold.value.time_ms, tuple(risks), status.id_warning, report, expiring)
         return plan, status.hold.version
 
     async def _instance_id(self) -> str:

@@ -95,6 +95,8 @@ class Service:
     """The one connection that reads on while `receiving` is exhausted, so that some request is always completed."""
     failed_over_at: float = -math.inf
     """When the partitions of a vanished broker last moved."""
+    awaits_revocations: bool = False
+    """Whether the ACLs and users are those of a restored backup, so that no client may connect."""
 
 
 @dataclass(slots=True, eq=False)
@@ -152,6 +154,9 @@ class Connection(asyncio.Protocol):
             self._host = (transport.get_extra_info("peername") or [""])[0]
             if len(service.connections) >= service.max_connections:
                 self._abort("limit", f"the broker has {service.max_connections} connections (max.connections)")
+                return
+            if service.awaits_revocations:
+                self._abort("restore", "the restored ACLs and users wait for `bookkeeper metadata roll-forward`")
                 return
             service.connections[self] = None
             if self._listener.tls:

@@ -471,9 +471,9 @@ class Partition:
             if self._in_open_segment(offset):
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
-            position = await self.log.position_at(max(offset, self.log.start))
+            position = await self.log.position_at(start := max(offset, self.log.start))
             await stream.warn_of_unread(position)
-            await truncation.truncate(position)
+            await truncation.truncate(position, offset=start, frees=True)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.free()
             await self.log.refresh()

@@ -16,7 +16,7 @@ from ...streams.topics.configs import compaction_policy
 from ...streams.topics.groups import StoredGroup, TopicPartition, read_groups
 from ...streams.topics.guards import is_declared, is_shadow
 from ...streams.topics.members import read_brokers
-from ...streams.topics.offsets import Lag, Offsets, groups_lag, uncommitted_offsets
+from ...streams.topics.offsets import Failures, Lag, Offsets, groups_lag, uncommitted_offsets
 from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
 from ...streams.topics.topic import State as TopicState
 from ...streams.topics.upgrade import lists_of
@@ -55,10 +55,15 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     try:
         async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
             groups = await read_groups(namespace)
-            lags = await groups_lag(namespace, groups)
-            found += _lagging(path, groups, lags, await uncommitted_offsets(namespace, groups, lags), max_lag)
+            lags = await groups_lag(namespace, groups, failures := Failures())
+            found += _lagging(path, groups, lags, await uncommitted_offsets(namespace, groups, lags, failures), max_lag)
             found += await _ahead(namespace, groups, lags)
             found += await _behind_compaction(namespace, topics, lags)
+        if failures:
+            name, index = min(failures)
+            what = f"the lag of the consumer groups in {path} is unknown for partition {index} of {name}"
+            what += f" and {len(failures) - 1:,} others" * (len(failures) > 1)
+            found.append(Finding("streams-unchecked", Severity.NOTE, f"{what}: {text_of(failures[name, index])}"))
     except (BookKeeperError, TimeoutError) as error:
         what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
         found.append(Finding("streams-unchecked", Severity.NOTE, what))

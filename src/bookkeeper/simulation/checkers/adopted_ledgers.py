@@ -22,7 +22,12 @@ def check_adopted(
     for entry_id in range(metadata.last_entry_id + 1):
         names = [metadata.ensemble_at(entry_id)[index].partition(":")[0] for index in write_set(entry_id)]
         members = [promises[name] for name in names]
-        holders = [each for each in members if (ledger_id, entry_id) in each.versions or each.copied_from]
+        holders = [
+            each
+            for each in members
+            if (ledger_id, entry_id) in each.versions
+            or any(entry_id in some for some in each.listed.get(ledger_id, ()))
+        ]
         possible = max(sum(entry_id in each for each in surviving), 1) if marked else metadata.ack_quorum
         if len(holders) < min(possible, metadata.ack_quorum):
             raise Violation(f"restored ledger {ledger_id}: only {len(holders)} of {names} can have entry {entry_id}")

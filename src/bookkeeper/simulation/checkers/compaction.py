@@ -7,7 +7,7 @@ once, whether or not anybody reads. Readers must then get exactly the records th
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 
 from ...metadata.ledger_metadata import LedgerMetadata
@@ -15,7 +15,6 @@ from ...metadata.records.store import Table
 from ...streams.formats.keyed import KeyedRecord
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.policies.compaction import CompactionPolicy
-from ...streams.reading.segment_list import retained
 from ...streams.segments.intents import INTENTS, Intent
 from ...streams.segments.tags import ledger_ids
 from ..world.cluster import SimulatedCluster
@@ -110,7 +109,7 @@ class CompactionChecker:
             elif not self._may_truncate(log, row):
                 raise Violation(f"a reader of {name} skipped {row}")
 
-    def restored(self, is_deleted: Callable[[int], bool]) -> None:
+    def restored(self) -> None:
         """Follow a restore of the metadata. It may undo truncations and compactions, and fill gaps with segments."""
         for stream, before in self._logs.items():
             if not stream.doomed:
@@ -124,15 +123,11 @@ class CompactionChecker:
             log.removed_at = {offset: at for offset, at in old.removed_at.items() if offset < len(log.completed)}
             for segment in stream.segments:
                 log.segments[segment.number] = segment
-                if fills_gap := segment.ledger_id not in old.ledger_ids:
+                if segment.ledger_id not in old.ledger_ids:  # it fills a gap
                     log.completed += old.completed[segment.sequence_id : segment.sequence_id + segment.records]
                 elif segment.completed:
                     self._complete(log, segment)
                 self._remove(log, segment)
-                is_gone = segment.stored_ledger_id is not None and (fills_gap or is_deleted(segment.stored_ledger_id))
-                was_completed = old.segments.get(segment.number, segment).completed  # else it was removed as empty
-                if is_gone and was_completed and segment.number < old.first_retained and retained([segment]):
-                    log.undone_truncation = segment.following
             log.completed_at, log.ledger_ids = log.completed_at | old.completed_at, old.ledger_ids
             same = dict(log.rows().items() & old.rows().items())  # a later segment may have reused an open one's offset
             log.acknowledged = {at: record for at, record in old.acknowledged.items() if at in same}
@@ -177,10 +172,6 @@ class CompactionChecker:
                 changed = [each for each in stream.segments if each != log.segments.get(each.number)]
                 self._check_removal(log, [row for segment in changed for row in self._update(log, segment)])
                 self._check_kept(log)
-                log.first_retained = min(
-                    (each.first.segment for each in retained(stream.segments)),
-                    default=max((each.last_number + 1 for each in log.segments.values()), default=0),
-                )
         for ledger_id, log in self.in_grace.items() if self.guards_grace else ():
             if self._metadata.current(ledger_id) is None and not (log.stream.doomed or log.may_be_truncated):
                 raise Violation(f"ledger {ledger_id} of {log.stream.name} was deleted within its grace period")
@@ -287,8 +278,6 @@ class CompactionChecker:
         ):
             raise Violation(f"a segment in the middle of {log.stream.name} is hidden or missing")
         for segment in log.stream.segments:
-            if log.undone_truncation is not None and segment.number < log.undone_truncation.segment:
-                continue
             ledger_id, needed = segment.stored_ledger_id, segment.truncation is not Truncation.TRUNCATED
             if ledger_id is not None and needed and segment.completed and not self._metadata.current(ledger_id):
                 raise Violation(

@@ -75,10 +75,6 @@ class KeyedLog:
     acknowledged: dict[int, KeyedRecord] = field(default_factory=dict)
     truncated_to: int = 0
     """The highest offset before which the operator has begun to truncate it."""
-    first_retained: int = 0
-    """The number of the first segment that is not truncated."""
-    undone_truncation: DLSN | None = None
-    """The position after the truncated segments that a restore has brought back, although their ledgers are deleted."""
     unread: int | None = None
     """The offset from which its subscriber must get every record; None without a subscriber."""
     checkpoints: list[tuple[str, int]] = field(default_factory=list)

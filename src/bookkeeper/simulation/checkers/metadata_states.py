@@ -81,6 +81,8 @@ class MetadataChecker:
             self._history.removed.discard(ledger_id)
         else:
             adopted = self.adopting and now.closed and not before.closed
+            if self.adopting and before.closed and before.ensembles.keys() != now.ensembles.keys():
+                before = replace(before, ensembles={first: before.ensemble_at(first) for first in now.ensembles})
             check_step(replace(before, ensembles={0: before.ensembles[0]}) if adopted else before, now)
         check_shape(now)
         if before is not None and self.on_moved is not None:

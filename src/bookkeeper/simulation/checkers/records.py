@@ -41,6 +41,8 @@ class Stream:
     """The shortest retention time that it has been given."""
     truncated_before: int = 0
     """The highest segment number before which the operator has begun to truncate it."""
+    gone_before: float = 0
+    """The segments below this number must stay gone, because their deletion or truncation has a receipt."""
     committed: int = 0
     """A lower bound of the Kafka consumer group's committed offset."""
     records: list[StreamRecord] = field(default_factory=list)
@@ -152,12 +154,17 @@ class RecordChecker:
         self.suspended = True
 
     def rolled_forward(self, ids: Mapping[str, int]) -> None:
-        """Check that every live record is back. `ids` has the id that each stream had in the backup, by name."""
+        """Check that every live record is back, and no deleted one. `ids` has each stream's id in the backup."""
         self.suspended = False
         kept = {record: None for stream in self.streams.values() for record in self.live(stream)}
         try:
             self.streams = self._identify(ids)
             self._read_store()
+            for each in map(self._segments.__getitem__, sorted(self._visible)):
+                if each.number < each.stream.gone_before:
+                    raise Violation(f"the restore has revived segment {each.number} of {each.stream.name}")
+            if any(each.gone_before for each in self._by_id.values()):
+                self._cluster.world.sometimes("restore: deleted segments stay deleted")
             for record in self._records.values():
                 if record not in kept:
                     record.segment = None

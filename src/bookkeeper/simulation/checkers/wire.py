@@ -20,6 +20,7 @@ from typing import TypeVar
 
 from ...errors import ProtocolError
 from ...protocol import push, v2, v3
+from ...protocol.availability import Availability, decode_availability
 from ...protocol.entry import LAC_HEADER
 from ...protocol.frames import FrameSplitter
 from ...protocol.messages import (
@@ -30,6 +31,7 @@ from ...protocol.messages import (
     Flags,
     ForceLedgerRequest,
     ForceLedgerResponse,
+    GetListOfEntriesResponse,
     ReadRequest,
     ReadResponse,
     Request,
@@ -67,6 +69,8 @@ class BookiePromises:
     """For each (ledger id, entry id), all distinct entry bytes that clients have sent to this bookie."""
     copied_from: Sequence[BookiePromises] = ()
     """The peers from which this bookie may restore lost entries. Entries sent to them are valid on its disk too."""
+    listed: dict[int, list[Availability]] = field(default_factory=dict)
+    """For each ledger, the lists of entries that the bookie has sent since it lost data, which show its copies."""
     packed: dict[int, None] = field(default_factory=dict)
     """The ledgers whose fences were found packed since the bookie last lost data."""
     fenced: dict[int, None] = field(default_factory=dict)
@@ -97,6 +101,7 @@ class BookiePromises:
         self.lost = {ledger_id: dict(entries) for ledger_id, entries in self.acked.items()}
         self.explicit_lac.clear()
         self.packed.clear()
+        self.listed.clear()
         self.fences_unsaved()
 
     def fences_unsaved(self) -> None:
@@ -272,6 +277,9 @@ class WireTap:
                 self._read_responded(name, connection, response)
             case BatchReadResponse() if response.status == Status.EOK:
                 self._sometimes("read: striped batch" if response.striped else "read: batch")
+            case GetListOfEntriesResponse() if response.availability and self.promises[name].copied_from:
+                lists = self.promises[name].listed.setdefault(response.ledger_id, [])
+                lists.append(decode_availability(response.availability))
             case ForceLedgerResponse():
                 covered = connection.forces.pop(response.txn_id)
                 if response.status == Status.EOK:

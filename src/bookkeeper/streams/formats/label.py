@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from ...errors import StreamMetadataError
 from ...metadata.ledger_metadata import LedgerMetadata
@@ -37,7 +37,19 @@ class Kind(StrEnum):
     COPY = "copy"
     """The last entry of a compacted or merged ledger."""
     RECEIPT = "receipt"
-    """The first entry of a ledger that describes a publish or an offload."""
+    """The first entry of a ledger that describes a publish, an offload or a decision."""
+
+
+class Action(StrEnum):
+    """The kinds of decisions."""
+
+    DELETION = "deletion"
+    TRUNCATION = "truncation"
+    RENAME = "rename"
+    SETTINGS = "settings"
+    TOPIC = "topic"
+    ACLS = "acls"
+    USERS = "users"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,15 +99,47 @@ class StreamLabel:
     segments: list[str] = field(default_factory=list)
     offloads: list[str] = field(default_factory=list)
     """Records of the offload index."""
+    stamp: int | None = None
+    """The write id of `settings`, which orders them within this life. Release 0.5.0 omits it."""
 
     def with_segments(self, previous: SegmentMetadata | None, *segments: SegmentMetadata) -> Self:
         before = None if previous is None else encode_segment(as_written(previous, previous.last_number)).decode()
         return replace(self, previous=before, segments=[encode_segment(each).decode() for each in segments])
 
 
+class Cut(NamedTuple):
+    """How far a stream is truncated. The positions are the text of its truncation mark."""
+
+    before: str
+    discarded: str
+    offset: int | None
+    freed: int
+    """The fully truncated segments up to this number are being deleted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A change that leaves no record on the bookies. Release 0.5.0 ignores it, and so must not see its streams."""
+
+    action: Action
+    streams: list[StreamLabel] = field(default_factory=list)
+    """The streams that it concerns. A rename has one stream before and after it, and a topic its first partition."""
+    committed: bool = False
+    """False for an intent, which says only that the change was attempted."""
+    cut: Cut | None = None
+    topic: tuple[str, str] | None = None
+    """The name and id of a deleted topic."""
+    defaults: dict[str, Any] | None = None
+    """The namespace's settings, if those are changed."""
+    rows: list[tuple[list[str | int], bool]] = field(default_factory=list)
+    """The changed ACLs, or user names with a mechanism, and whether each one exists after the change."""
+    stamp: int = 0
+    """The write id of the record with `defaults` or `rows`: before the change in an intent, and else after it."""
+
+
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The contents of a label. The optional fields belong to receipts, except for the last."""
+    """The contents of a label. The optional fields belong to receipts, except for `emptied`."""
 
     kind: Kind
     namespace: str
@@ -113,6 +157,7 @@ class Label:
     """Whether the transaction truncates all earlier segments."""
     emptied: list[tuple[int, int]] | None = None
     """For a copy, the first and last numbers of runs of segments of which compaction keeps nothing, not even a copy."""
+    decision: Decision | None = None
 
     @property
     def ledger_id(self) -> int:
@@ -130,7 +175,7 @@ _FORMAT = RecordFormat(
     "label",
     Style.SORTED,
     StreamMetadataError,
-    optional=["sink", "marker", "follows", "parts", "overwrites", "emptied"],
+    optional=["sink", "marker", "follows", "parts", "overwrites", "emptied", "decision"],
 )
 
 

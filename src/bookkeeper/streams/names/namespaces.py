@@ -112,18 +112,17 @@ class NamespaceSettings:
         node = await self._tree.get(path, fresh=True)
         return None if node is None or not node.data else Versioned(_FORMAT.decode(node.data, path), node.version)
 
-    async def defaults_and_own(self, stream: str) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the namespace's settings and a stream's. Missing ones are empty."""
-        paths = self._path(None), self._path(stream)
-        defaults, own = (
-            _FORMAT.decode(node.data, path) if node and node.data else {}
+    async def stamped(self, *streams: str | None) -> list[tuple[dict[str, Any], int]]:
+        """Read several settings together, each with its write id. Missing ones are empty, with the id 0."""
+        paths = [*map(self._path, streams)]
+        return [
+            (_FORMAT.decode(node.data, path) if node and node.data else {}, node.write_id if node else 0)
             for path, node in zip(paths, await self._tree.get_fresh(paths), strict=True)
-        )
-        return defaults, own
+        ]
 
     async def effective(self, stream: str) -> dict[str, Any]:
         """Return a stream's settings merged over the namespace's."""
-        defaults, own = await self.defaults_and_own(stream)
+        (defaults, _), (own, _) = await self.stamped(None, stream)
         return defaults | own
 
     async def put(

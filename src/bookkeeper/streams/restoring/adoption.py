@@ -6,38 +6,42 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain as flatten
 
-from ...errors import RecordExists
+from ...errors import StreamStateError
 from ...metadata.tree import Check, Create, Delete, Operation, Write
 from ...metadata.walking import gather_bounded
 from ..compaction.ledgers import Leftovers
-from ..context import NamespaceContext
 from ..dlsn import DLSN
+from ..formats.label import Action
 from ..formats.segment import SegmentMetadata, Truncation, encode_segment
-from ..names.namespaces import NamespaceSettings
 from ..names.pages import is_page
 from ..names.paths import completed_name, encode_number
 from ..names.segments import CODEC, SegmentList
 from ..policies.compaction import CompactionPolicy
 from ..reading.segment_list import retained
-from ..retention import policies
-from ..retention.mark import load_mark
+from ..retention.mark import NOWHERE, load_mark
 from ..retention.offloaded import decode_offloaded
 from ..retention.paging import create_pages
-from ..rows.schema import SCHEMA
 from ..segments.ledgers import is_unused, stores
-from ..settings import schema_in
+from ..segments.tags import ledger_ids
 from ..stream import Stream
+from .baseline import Baseline, block_of
 from .chain import SEGMENTS_AT_ONCE, Chain
 from .ledgers import HeldLedgers
 from .lineages import Lineage
 
 SEGMENTS_PER_TRANSACTION = 20
 
+LOOKAHEAD = 16
+"""How many segments that lack replicas the check of a stream's start passes. Bookies collect at different times, so a
+later ledger may be gone already."""
+
 
 class Adoption:
     """Rolls one stream forward. `guard` fails a transaction once another client has finished the work."""
 
-    def __init__(self, stream: Stream, lineage: Lineage, ledgers: HeldLedgers, guard: Check) -> None:
+    def __init__(
+        self, stream: Stream, lineage: Lineage, ledgers: HeldLedgers, guard: Check, baseline: Baseline
+    ) -> None:
         self._stream = stream
         self._tree = stream.context.tree
         self._paths = stream.paths
@@ -51,8 +55,19 @@ class Adoption:
         )
         self._offloads = {each.segment.ledger_id: each for each in offloads}
         self._was_open = set(lineage.saved.open_ledgers if lineage.saved else ())
+        self._cuts = [
+            (block_of(each.label.ledger_id), each.label.decision.cut)
+            for each in lineage.decided(Action.TRUNCATION)
+            if each.label.decision and each.label.decision.cut and baseline.precedes(each.label.ledger_id, True)
+        ]
+        self._start = NOWHERE
+        self.was_truncated = any(
+            each.label.ledger_id >= baseline.first_id for each in lineage.decided(Action.TRUNCATION)
+        )
         self.restored: list[SegmentMetadata] = []
         self.gaps: list[tuple[int, int]] = []
+        self.unneeded: set[int] = set()
+        """The ledgers of truncated segments."""
         self.unsettled: set[int] = set()
         """The ledgers that may hold records which the stream now lacks."""
 
@@ -61,6 +76,7 @@ class Adoption:
         stored = [*flatten.from_iterable(named.values())]
         chain = Chain(self._lineage, stored, self._ledgers, self._stream.context.runtime.wall_ms())
         await chain.build()
+        self._start = max((_within(chain, block, cut.before) for block, cut in self._cuts), default=NOWHERE)
         self.unsettled |= chain.rivals
         await gather_bounded(lambda each: self._adopt_ledger(chain, each), chain.segments, SEGMENTS_AT_ONCE)
         for copy in self._offloads.values():
@@ -78,19 +94,26 @@ class Adoption:
                 named = {
                     name: each for name, each in named.items() if each[0].completed or each[0].number > some[-1].number
                 }
+        collected = await self._review_start(chain)
         await self._review(chain, changed)
-        await self._truncate(chain, changed)
+        await self._truncate(chain, changed, collected)
+        await self._free(chain, collected)
+
+    def _is_cut(self, segment: SegmentMetadata) -> bool:
+        """Return whether a receipt says that all records of a segment were truncated."""
+        return segment.end <= self._start
 
     async def _adopt_ledger(self, chain: Chain, segment: SegmentMetadata) -> None:
         ledger_id = segment.stored_ledger_id
         if ledger_id is not None and chain.has_copies and retained([segment]) and await chain.is_readable(segment):
             await (await self._ledgers.get(ledger_id)).mark_if_incomplete()
         if ledger_id in self._was_open and await chain.is_gone(segment):  # readers would wait for its recovery
-            await self._stream.context.ledgers.delete(segment.ledger_id, stores(segment))
+            await (await self._ledgers.get(segment.ledger_id)).delete(stores(segment))
         if ledger_id is None or not (ledger_id in chain.ends or (ledger_id in self._labels and retained([segment]))):
             return
         ledger = await self._ledgers.get(ledger_id)
-        if ledger.held and (ledger.stored or ledger_id in self._labels):
+        is_useless = self._is_cut(segment) and not await chain.is_readable(segment)  # bookies have begun to delete it
+        if ledger.held and (ledger.stored or ledger_id in self._labels) and not is_useless:
             end = chain.ends.get(ledger_id, ledger.highest if segment.survivors else segment.last_entry)
             await ledger.adopt(self._labels.get(ledger_id), end)
 
@@ -131,33 +154,70 @@ class Adoption:
         await self._tree.commit(changes)
         for each in () if segments[0].survivors else replaced:
             if each.ledger_id not in self.unsettled:
-                await self._stream.context.ledgers.delete(each.ledger_id, is_unused)
+                await (await self._ledgers.get(each.ledger_id)).delete(is_unused)
+
+    async def _review_start(self, chain: Chain) -> SegmentMetadata | None:
+        """Note the gaps at the start that no receipt explains. Return the last segment up to which all ledgers were
+        collected, as after a truncation by an older release. Lost ones stay, so that no reader skips them unawares."""
+        collected, is_prefix, spare = None, True, LOOKAHEAD
+        for each in retained(chain.segments):
+            if each.stored_ledger_id is None or self._is_cut(each):
+                continue
+            if each.ledger_id not in self._offloads:
+                if await chain.is_readable(each):
+                    if not (spare and await (await self._ledgers.get(each.stored_ledger_id)).mark_if_incomplete()):
+                        break
+                    is_prefix, spare = False, spare - 1
+                    continue
+                self._add_gap(each.sequence_id, each.records)
+                is_prefix = is_prefix and await chain.was_collected(each)
+            collected = each if is_prefix else collected
+        return collected
 
     async def _review(self, chain: Chain, changed: Sequence[SegmentMetadata]) -> None:
         """Sort the segments that the backup lacks into restored ones and gaps."""
         saved, rewritten = self._lineage.saved.completed if self._lineage.saved else 0, set(changed)
-        if not saved and chain.segments and chain.segments[0].sequence_id > 0:
-            self.gaps.append((0, chain.segments[0].sequence_id - 1))
+        if not saved and chain.segments and self._start.segment < chain.segments[0].number:
+            self._add_gap(0, chain.segments[0].sequence_id)
         for each in (each for each in chain.segments if each.last_number > saved or each in rewritten):
-            if each.ledger_id in self._offloads or (
+            if self._is_cut(each) and each.ledger_id not in self._offloads:
+                self.unneeded.add(each.ledger_id)
+            elif each.ledger_id in self._offloads or (
                 chain.was_emptied(each) if each.stored_ledger_id is None else await chain.is_readable(each)
             ):
                 self.restored.append(each)
-                continue
-            self.unsettled.add(each.ledger_id)
-            if each.records:
-                adjoins = self.gaps and self.gaps[-1][1] + 1 == each.sequence_id
-                self.gaps.append(
-                    (self.gaps.pop()[0] if adjoins else each.sequence_id, each.sequence_id + each.records - 1)
-                )
+            else:
+                self.unsettled.add(each.ledger_id)
+                self._add_gap(each.sequence_id, each.records)
 
-    async def _truncate(self, chain: Chain, changed: Sequence[SegmentMetadata]) -> None:
-        """Repeat overwrites, and hide the deleted segments at the start, which would stop every reader."""
+    def _add_gap(self, first: int, count: int) -> None:
+        if count > 0:
+            last = first + count - 1
+            touching = [each for each in self.gaps if each[0] <= last + 1 and first <= each[1] + 1]
+            joined = min([first, *(each[0] for each in touching)]), max([last, *(each[1] for each in touching)])
+            self.gaps = sorted({*self.gaps}.difference(touching) | {joined})
+
+    async def _free(self, chain: Chain, collected: SegmentMetadata | None) -> None:
+        """Delete the segments that were being deleted. Their ledgers would otherwise count as lost."""
+        last = max([collected.number if collected else 0, *(cut.freed for _, cut in self._cuts)])
+        if freed := [each for each in chain.segments if each.number <= last]:
+            truncation = self._stream.truncation()
+            with suppress(StreamStateError):  # its producers' state is unreadable, so a later truncation frees it
+                await truncation.delete_truncated(freed)
+                await truncation.delete_ledger_of(freed[-1])
+
+    async def _truncate(
+        self, chain: Chain, changed: Sequence[SegmentMetadata], collected: SegmentMetadata | None
+    ) -> None:
+        """Repeat truncations and overwrites."""
+        truncation = self._stream.truncation()
+        for block, cut in reversed(self._cuts):
+            before = _within(chain, block, cut.before)
+            offset = cut.offset if before == DLSN.parse(cut.before) else None
+            await truncation.truncate(before, discard=False, offset=offset)
+            await truncation.truncate(_within(chain, block, cut.discarded))
         starts = [each.first for each in changed if each.truncation is Truncation.PARTLY]
-        for each in retained(chain.segments) if self.unsettled or self._offloads else ():
-            if each.ledger_id not in self._offloads and not await chain.is_gone(each):
-                break
-            starts.append(each.following)
+        starts += [collected.following] if collected else []
         if self._lineage.displaced and chain.segments and chain.segments[-1].transactional:
             starts.append(chain.segments[-1].following)  # it was deleted, and its last transactions have no outcome
         overwrites = [
@@ -166,7 +226,13 @@ class Adoption:
         if overwrites and (mark := await load_mark(self._tree, self._paths)).superseded < overwrites[-1]:
             await self._tree.commit([self._guard, mark.overwritten(overwrites[-1])])
         if starts or overwrites or any(each.survivors for each in changed):
-            await self._stream.truncation().truncate(max(starts, default=DLSN(0, 0, 0)), discard=False)
+            await truncation.truncate(max(starts, default=NOWHERE), discard=False)
+
+
+def _within(chain: Chain, block: int, text: str) -> DLSN:
+    """Return a receipt's position, but none beyond a segment whose number a later restore has given out again."""
+    later = (DLSN(number, 0, 0) for number, each in ledger_ids(chain.segments) if block_of(each) > block)
+    return min([DLSN.parse(text), *later])
 
 
 def _portions(segments: Sequence[SegmentMetadata]) -> Iterator[list[SegmentMetadata]]:
@@ -178,26 +244,3 @@ def _portions(segments: Sequence[SegmentMetadata]) -> Iterator[list[SegmentMetad
             some = []
         some.append(each)
     yield some
-
-
-async def prepare_stream(context: NamespaceContext, lineage: Lineage) -> Stream:
-    """Create a new stream with its labelled settings. An old one gets only those that its records need."""
-    name = lineage.home
-    if lineage.saved is None:
-        await context.logs.create(name, exist_ok=True)
-    stream = await Stream.load(context, name)
-    if not lineage.sightings:
-        return stream
-    newest, own = lineage.sightings[-1].stream, await stream.settings.own()
-    wanted = dict(own if own and (lineage.saved or stream.records.max_segment.value) else newest.settings)
-    if policies.CODEC in newest.settings:
-        wanted.setdefault(policies.CODEC, newest.settings[policies.CODEC])
-    distinct = {str(each.get(SCHEMA)): each for each in (own, *(one.stream.settings for one in lineage.sightings))}
-    if schemas := [*filter(None, map(schema_in, distinct.values()))]:
-        wanted[SCHEMA] = max(schemas, key=lambda each: len(each.versions)).to_json()
-    if wanted != own:
-        await NamespaceSettings(context.tree, context.path).put(wanted, stream=name)
-    if lineage.topic_mark is not None and stream.records.topic_mark is None:
-        with suppress(RecordExists):
-            await context.tree.create(stream.paths.topic, lineage.topic_mark.encode("latin-1"))
-    return stream

@@ -9,15 +9,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ...errors import BookKeeperError
-from ...metadata.formats.backup import Cluster, Header, Ledger, Line, TreeNode
+from ...metadata.formats.backup import Cluster, Cookie, Header, Ledger, Line, TreeNode
 from ...metadata.formats.ledger import parse
+from ...metadata.id_blocks import BLOCK_BITS
 from ...record_format import RecordFormat, Style
-from ..formats.segment import decode_segment
+from ..formats.segment import Truncation, decode_segment
 from ..names.pages import segment_records
 from ..names.paths import IDENTIFIER
 from ..segments.ledgers import MARK
 
 _RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
+_STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials))$")
 _TOKEN = re.compile(r"/\.sinks/[^/]+/staging/[^/]+/(\d+)$")
 
 
@@ -32,6 +34,8 @@ class SavedStream:
     last_ledger: int | None = None
     """That segment's original ledger."""
     open_ledgers: list[int] = field(default_factory=list)
+    oldest: tuple[int, int] | None = None
+    """The number and ledger of its first retained, completed segment that has a ledger."""
 
 
 @dataclass(slots=True)
@@ -50,23 +54,49 @@ class Baseline:
     password_ledgers: list[int] = field(default_factory=list)
     """A stream's ledger for each password in use."""
     time_ms: int = 0
+    stamps: dict[str, int] | None = None
+    """By path, the write ids of settings, ACLs and users. None if release 0.5.0 has restored the backup."""
+    format_level: int = 0
+    bookies: list[str] = field(default_factory=list)
+
+    def precedes(self, ledger_id: int, in_same_store: bool) -> bool:
+        """Return whether the backup lacks the change in a label, given the answer if both come from one store.
+
+        A backup without `first_id` may be of a restored store that had yet to be rolled forward.
+        """
+        block, own = block_of(ledger_id), block_of(self.next_id)
+        return in_same_store if block == own else block > own or not self.first_id
+
+    def lacks(self, ledger_id: int, path: str, stamp: int) -> bool:
+        """Return whether a receipt has a newer version of a record than the backup."""
+        is_newer = ledger_id >= self.first_id if self.stamps is None else stamp > self.stamps.get(path, 0)
+        return self.precedes(ledger_id, is_newer)
 
 
-BASELINE_FORMAT = RecordFormat(Baseline, "summary of the backup", Style.COMPACT)
+def block_of(ledger_id: int) -> int:
+    """Return a ledger's block of ids. Each restore starts a higher one, while write ids begin again."""
+    return ledger_id >> BLOCK_BITS
+
+
+BASELINE_FORMAT = RecordFormat(
+    Baseline, "summary of the backup", Style.COMPACT, optional=["stamps", "format_level", "bookies"]
+)
 
 
 def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
     """Return a backup's summary, and its ledgers that need examining. Those are the open segments' and the ones that
     no stream names, because a backup reads ledgers after streams."""
-    baseline, named, unnamed = Baseline(uri), set[int | None](), set[int]()
+    baseline, named, unnamed = Baseline(uri, stamps={}), set[int | None](), set[int]()
     receipts: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
     passwords: dict[bytes | None, int] = {}
     newest: set[int | None] | None = None
     for line in lines:
         if isinstance(line, Header):
             baseline.first_id, baseline.time_ms = line.first_id, line.time_ms
+        elif isinstance(line, Cookie):
+            baseline.bookies.append(line.bookie)
         elif isinstance(line, Cluster):
-            baseline.next_id = line.next_id
+            baseline.next_id, baseline.format_level = line.next_id, line.format_level
         elif isinstance(line, TreeNode) and (match := _RECEIPT.search(line.path)):
             receipts[line.namespace][int(match[1])].append(int(match[2]))
         elif isinstance(line, TreeNode):
@@ -79,7 +109,8 @@ def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
             if line.id in newest or (is_unnamed and line.open):
                 with suppress(BookKeeperError):
                     passwords[parse(line.data, line.id).password] = line.id
-    for periods in receipts.values():  # only the newest can be of publishes that the backup lacks
+    for periods in receipts.values():  # only the newest can be of changes that the backup lacks
+        unnamed.difference_update(periods.pop(0, ()))
         old = (each for period in sorted(periods)[:-2] for each in periods[period])
         unnamed.difference_update(each for each in old if not 0 < baseline.first_id <= each)
     baseline.password_ledgers = sorted(passwords.values())
@@ -92,6 +123,8 @@ def _add_node(baseline: Baseline, named: set[int | None], node: TreeNode) -> Non
         baseline.namespaces.append(node.path)
     elif match := _TOKEN.search(node.path):
         baseline.tokens[int(match[1])] = node.path
+    elif baseline.stamps is not None and _STAMPED.search(node.path):
+        baseline.stamps[node.path] = node.stamp
     elif is_stream and not rest:
         baseline.streams[path] = SavedStream(node.namespace, node.stamp)
     elif rest.startswith("/compaction/replaced_"):
@@ -102,5 +135,7 @@ def _add_node(baseline: Baseline, named: set[int | None], node: TreeNode) -> Non
                 stream.open_ledgers.append(segment.ledger_id)
                 continue
             named.add(segment.stored_ledger_id)
+            if segment.stored_ledger_id is not None and segment.truncation is not Truncation.TRUNCATED:
+                stream.oldest = min(own := (segment.number, segment.stored_ledger_id), stream.oldest or own)
             if segment.last_number >= stream.completed:
                 stream.completed, stream.last_ledger = segment.last_number, segment.ledger_of(segment.last_number)

@@ -158,6 +158,11 @@ class Chain:
             return False
         return not (await self._ledgers.get(segment.stored_ledger_id)).held
 
+    async def was_collected(self, segment: SegmentMetadata) -> bool:
+        """Return whether the segment's ledger is gone because it was deleted, and not with its bookies."""
+        ledger_id = segment.stored_ledger_id
+        return ledger_id is not None and await (await self._ledgers.get(ledger_id)).was_collected()
+
     @property
     def has_copies(self) -> bool:
         """Whether bookies may have begun to delete the sources of a copy."""
@@ -183,7 +188,7 @@ class Chain:
         for at, segment in enumerate(self.segments):
             if segment.stored_ledger_id is None or not retained([segment]):
                 continue
-            if self.was_emptied(segment) or (self._compacts and await self.is_gone(segment)):
+            if self.was_emptied(segment) or (self._compacts and await self.was_collected(segment)):
                 self.segments[at] = _emptied(segment, self._now_ms)
 
 

@@ -25,9 +25,11 @@ from ...errors import (
     ServiceUnavailable,
     StreamStateError,
     UnauthorizedError,
+    VersionConflict,
 )
 from ...metadata.api import Versioned
 from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.update import remove_ledger
 from ...metadata.walking import concurrently, gather_bounded
 from ...protocol.digest import digest_for, master_key
 from ...protocol.messages import AddRequest, Flags, ReadRequest
@@ -37,6 +39,7 @@ from ..errors import CorruptEntryError
 from ..formats.entry import decode_entry
 from ..formats.label import LedgerLabel
 from ..formats.stored import StoredRecords
+from ..segments.ledgers import is_marked
 from .layout import as_bits, find_ensembles, lowest, named_replicas
 
 T = TypeVar("T")
@@ -85,6 +88,16 @@ class HeldLedgers:
             await (ledger := HeldLedger(self, ledger_id, stored)).locate()
             self._known[ledger_id] = ledger
         return self._known[ledger_id]
+
+    async def relocate(self, ledger_id: int) -> None:
+        """Store where the replicas of a stream's closed ledger are now, if they were moved after the backup."""
+        with suppress(NoSuchLedger, CorruptMetadata):
+            metadata = (await self.context.driver.ledgers.read(ledger_id, fresh=True)).value
+            if metadata.closed and is_marked(metadata):
+                try:
+                    await (await self.get(ledger_id)).relocate()
+                except VersionConflict:  # autorecovery has found enough replicas
+                    del self._known[ledger_id]
 
     async def ask(self, bookie: BookieId, request: Callable[[], Awaitable[T]], failed: Callable[[T], bool]) -> T:
         """Send a request, and repeat it a few times while it fails, unless the bookie is optional."""
@@ -185,10 +198,29 @@ class HeldLedger:
             return lowest(~self.entries) > last
         return lowest(~named_replicas(self.held, self.stored.value)[0]) > self.stored.value.last_entry_id
 
-    async def mark_if_incomplete(self) -> None:
-        """Mark a closed ledger for repair if some of its bookies lack entries."""
+    async def was_collected(self) -> bool:
+        """Return whether garbage collection has removed the ledger. It is lost instead if an ack quorum of its bookies
+        is absent or may have lost data."""
+        source = self._source
+        if self.held or source.may_miss_ledgers or self.stored is None:
+            return not (self.held or source.may_miss_ledgers)
+        members = {each for ensemble in self.stored.value.ensembles.values() for each in ensemble}
+        asked = sorted(members.intersection(source.bookies) - source.failed)
+        lists = await concurrently(
+            source.ask(each, partial(self._replicas.listed, each), lambda found: found is None) for each in asked
+        )
+        return len(members) - sum(each is not None for each in lists) < self.stored.value.ack_quorum
+
+    async def delete(self, check: Callable[[LedgerMetadata], bool]) -> None:
+        """Delete the metadata of a ledger that has no records to lose."""
+        await remove_ledger(self._context.driver.ledgers, self.id, check)
+
+    async def mark_if_incomplete(self) -> bool:
+        """Mark a closed ledger for repair if some of its bookies lack entries. Return whether it did."""
         if self.stored is not None and self.closed and (lacking := named_replicas(self.held, self.stored.value)[1]):
             await self._context.driver.underreplication.mark(self.id, sorted(lacking))
+            return True
+        return False
 
     async def read(self, entry_id: int) -> Copy | None:
         """Return a verified replica of an entry, or None if there is none."""
@@ -247,9 +279,7 @@ class HeldLedger:
             metadata = label.metadata(await self._password())
         if end not in self._lengths:
             await self.read(end)
-        await self._context.placement.machines.locate([*metadata.ensemble_at(0), *self.held])
-        first, machine_of = metadata.ensemble_at(0), self._context.placement.machines.of
-        ensembles, incomplete = find_ensembles(self.held, first, metadata.write_quorum, end + 1, machine_of)
+        ensembles, incomplete = await self._ensembles(metadata, end)
         length = max(length for entry_id, length in self._lengths.items() if entry_id <= end)
         metadata, driver = replace(metadata, ensembles=ensembles).close(end, length), self._context.driver
         incomplete |= await self._write_back(metadata)
@@ -261,6 +291,24 @@ class HeldLedger:
             self.stored = await driver.ledgers.write(self.id, metadata, self.stored.version)
         if incomplete:
             await driver.underreplication.mark(self.id, sorted(incomplete))
+
+    async def _ensembles(
+        self, metadata: LedgerMetadata, end: int
+    ) -> tuple[dict[int, tuple[BookieId, ...]], set[BookieId]]:
+        machines, first = self._context.placement.machines, metadata.ensemble_at(0)
+        await machines.locate([*first, *self.held])
+        return find_ensembles(self.held, first, metadata.write_quorum, end + 1, machines.of)
+
+    async def relocate(self) -> None:
+        """Name the bookies that hold a closed ledger, if some entry has no replica where its metadata says."""
+        if self.stored is None or self.has_all(end := self.stored.value.last_entry_id) or lowest(~self.entries) <= end:
+            return
+        ensembles, incomplete = await self._ensembles(self.stored.value, end)
+        driver, moved = self._context.driver, replace(self.stored.value, ensembles=ensembles)
+        if incomplete:
+            await driver.underreplication.mark(self.id, sorted(incomplete))
+        self.stored = await driver.ledgers.write(self.id, moved, self.stored.version)
+        await self.mark_if_incomplete()
 
     async def _password(self) -> bytes:
         """Fence the ledger durably, and return the password with which the bookies accept that."""

@@ -1,8 +1,8 @@
 """Sorts labels by stream, and decides which stream gets each name. No I/O.
 
 A name and a life identify a stream until it is renamed or restored. Identities that name the same segment are one
-stream, called a *lineage*. Of several lineages with one name, the newest keeps it. Nothing shows whether the others
-were deleted or renamed, so they are kept under another name.
+stream, called a *lineage*. Of several lineages with one name, the newest keeps it. Receipts show whether the others
+were deleted or renamed. Without one, as from release 0.5.0, they are kept under another name.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from ...metadata.id_blocks import BLOCK_BITS
-from ..formats.label import Kind, Label, StreamLabel, as_written
+from ..formats.label import Action, Kind, Label, StreamLabel, as_written
 from ..formats.segment import SegmentMetadata, decode_segment
 from ..retention.offloaded import decode_offloaded
 from ..segments.tags import ledger_ids
@@ -66,6 +66,22 @@ class Lineage:
     """Oldest first."""
     displaced: bool = False
     """Whether a newer stream or topic has taken its name."""
+    deleted: bool = False
+    """Whether a receipt proves its deletion."""
+
+    def decided(self, action: Action, *, committed: bool = True) -> list[Sighting]:
+        """Return the receipts of one kind of decision about it, or else the intents without an outcome."""
+        wanted = action, committed
+        return [each for each in self.sightings if (it := each.label.decision) and (it.action, it.committed) == wanted]
+
+    @property
+    def ends(self) -> bool:
+        """Whether it does not come back: it was deleted, or has lost its name and never had a record."""
+        if self.deleted or not self.displaced:
+            return self.deleted
+        if self.saved and (self.saved.completed or self.saved.open_ledgers):
+            return False
+        return not any(each.stream.segments or each.stream.offloads for each in self.sightings)
 
     @property
     def path(self) -> str:
@@ -103,6 +119,8 @@ def find_lineages(baseline: Baseline, labels: Sequence[Label], committed: Contai
         ledgers[path, saved.life].update(saved.open_ledgers, [] if saved.last_ledger is None else [saved.last_ledger])
     for each in sightings:
         ledgers[each.path, each.stream.life].update(i for _, i in ledger_ids([*each.completed(), *each.segments]))
+        if each.label.decision and each.label.decision.action is Action.RENAME:
+            ledgers[each.path, each.stream.life].add(each.label.ledger_id)
     groups, found = _connected(ledgers), dict[Identity, Lineage]()
     for path, saved in baseline.streams.items():
         name, rank = path.removeprefix(f"{saved.namespace}/"), (baseline.next_id >> BLOCK_BITS, saved.life)
@@ -113,7 +131,16 @@ def find_lineages(baseline: Baseline, labels: Sequence[Label], committed: Contai
         lineage.sightings.append(each)
         if each.rank >= lineage.rank:
             lineage.namespace, lineage.name, lineage.rank = named.namespace, named.name, named.rank
+    for lineage in found.values():
+        lineage.deleted = any(_is_last_life(each, lineage, baseline) for each in lineage.decided(Action.DELETION))
     return [*found.values()]
+
+
+def _is_last_life(seen: Sighting, lineage: Lineage, baseline: Baseline) -> bool:
+    """A partition may have been renamed out of a topic under deletion, or a stream kept by an earlier restore."""
+    if lineage.saved and not baseline.precedes(seen.label.ledger_id, lineage.saved.life <= seen.stream.life):
+        return False
+    return all(each.rank <= seen.rank for each in lineage.sightings)
 
 
 def _connected(ledgers: dict[Identity, set[int]]) -> dict[Identity, Identity]:
@@ -132,7 +159,8 @@ def _connected(ledgers: dict[Identity, set[int]]) -> dict[Identity, Identity]:
 
 
 def was_deleted(lineage: Lineage, baseline: Baseline) -> bool:
-    """Return whether a stream was deleted before the backup, and bookies had only not collected it yet."""
+    """Return whether a stream was deleted before the backup, and bookies had only not collected it yet. Its
+    receipt may have expired since."""
     covered = lineage.saved is None and lineage.namespace in baseline.namespaces
     return covered and lineage.sightings[-1].label.ledger_id < baseline.first_id
 

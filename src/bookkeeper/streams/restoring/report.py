@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ...record_format import RecordFormat, Style
 
@@ -32,6 +32,15 @@ class RestoredStream:
     """The reason why it could not be rolled forward."""
 
 
+@dataclass(slots=True)
+class Notes:
+    """Collects the fields of these names for a `RollForwardReport`."""
+
+    repeated: set[str] = field(default_factory=set)
+    doubts: set[str] = field(default_factory=set)
+    uncertain: set[tuple[str, str]] = field(default_factory=set)
+
+
 @dataclass(frozen=True, slots=True)
 class RollForwardReport:
     """The streams that a restore has brought back from the bookies, and the ledgers that it could not place."""
@@ -46,12 +55,27 @@ class RollForwardReport:
     may_lack_commits: bool = False
     """Whether evidence of Spark's commits and offloads may be gone, because the backup is about a day old or older, or
     rolling forward was forced. `unpublished` may then hold committed records."""
+    repeated: tuple[str, ...] = ()
+    """The deletions, truncations and other changes since the backup that were made again."""
+    doubts: tuple[str, ...] = ()
+    """The changes whose outcome is unknown or that cannot be repeated, each with what to do."""
+    uncertain: tuple[tuple[str, str], ...] = ()
+    """The namespace and name of each stream whose settings may be outdated. An empty name stands for the defaults."""
+    may_lack_decisions: bool = True
+    """Whether changes may be missing from `repeated`: as for `may_lack_commits`, or older releases were in use."""
+    namespaces: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         groups = defaultdict(list)
         for each in self.streams:
             groups[f"{'topic' if each.topic else 'stream'} {each.topic or each.name} in {each.namespace}"].append(each)
         lines = [line for title, streams in sorted(groups.items()) for line in _describe(title, streams)]
+        lines += [f"repeated: {each}" for each in self.repeated] + [f"check: {each}" for each in self.doubts]
+        lines += [
+            f"check: the {f'settings of {name}' if name else 'default settings'} in {path} may have changed after the "
+            "backup: see `bookkeeper stream policy` or `bookkeeper topic info`"
+            for path, name in self.uncertain
+        ]
         staged = "discarded: staged ledgers without a commit"
         if self.may_lack_commits:
             staged = "not restored: staged ledgers that Spark may have committed"
@@ -64,10 +88,12 @@ class RollForwardReport:
             if ids:
                 more = f" and {len(ids) - SHOWN_IDS:,} more" if len(ids) > SHOWN_IDS else ""
                 lines.append(f"{what}: {', '.join(map(str, ids[:SHOWN_IDS]))}{more}")
-        lines.append(
-            "not restored: deletions, truncations, new topics and streams without records, and changes of settings, "
-            "ACLs, users and subscribers since the backup"
-        )
+        if self.may_lack_decisions:
+            lines.append(
+                "may be missing: deletions, truncations, and changes of settings, ACLs and users, if made by Java or a "
+                "release up to 0.5.0, older than a day, or stored only on lost bookies; repeat those"
+            )
+        lines.append("not restored: subscribers' positions, and new streams without records or settings")
         return "\n".join(lines)
 
 
@@ -88,4 +114,9 @@ def _describe(title: str, streams: list[RestoredStream]) -> list[str]:
     return lines
 
 
-REPORT_FORMAT = RecordFormat(RollForwardReport, "report of rolling forward", Style.COMPACT)
+REPORT_FORMAT = RecordFormat(
+    RollForwardReport,
+    "report of rolling forward",
+    Style.COMPACT,
+    optional=["repeated", "doubts", "uncertain", "may_lack_decisions", "namespaces"],
+)

@@ -1,9 +1,10 @@
 """Rolls a restored store forward, once all bookies have reported and before any writer starts.
 
-1. **Survey** the ledgers that the store does not account for (`survey`).
+1. **Survey** the ledgers that the store does not account for (`survey`), or places on the wrong bookies.
 2. **Decide** which publishes were committed (`sinks`), and which stream each label belongs to (`lineages`).
-3. **Rename** the backup's streams that have lost or changed their names.
-4. **Adopt** each stream's ledgers and segments (`chain`, `adoption`), then topics and the markers of sinks.
+3. **Remove and rename** the backup's streams that were deleted (`removal`), or have lost or changed their names.
+4. **Adopt** each stream's settings, ledgers, segments and truncation (`settings`, `chain`, `adoption`), then topics,
+   ACLs, users (`access`) and the markers of sinks.
 5. **Finish**: store the report and the ledgers that need no more protection, and let writers in.
 
 Bookies delete nothing meanwhile, so an attempt that follows an interrupted one decides the same.
@@ -31,25 +32,32 @@ from ...errors import (
     Unsupported,
 )
 from ...metadata.api import MetadataDriver, Versioned
+from ...metadata.bookie_records import BookieRecords
+from ...metadata.format_level import DECISION_RECEIPTS
 from ...metadata.restores import UNREPORTED_REMEDY, RestoreRecords
-from ...metadata.roll_forward import BASELINE, FOUND, REPORT, SETTLED, RollForwardState
+from ...metadata.roll_forward import BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ...metadata.tree import Check
 from ...metadata.walking import gather_bounded
 from ...types import BookieId
 from ..errors import SegmentFormatError
 from ..formats.binding import Binding, encode_binding
-from ..formats.label import Kind, Label
+from ..formats.label import Action, Kind, Label
 from ..names.lock import LogLock
 from ..names.namespaces import CLUSTER, NamespaceSettings, bind, resolve
 from ..operations import Streams
+from ..retention.policies import StreamPolicy
 from ..segments import receipts
+from ..segments.ledgers import MARK, is_marked
 from ..stream import Stream, rename_stream
 from ..topics.transactions.restoring import complete_notices
-from .adoption import Adoption, prepare_stream
-from .baseline import BASELINE_FORMAT, Baseline
+from .access import restore_acls, restore_users
+from .adoption import Adoption
+from .baseline import BASELINE_FORMAT, Baseline, SavedStream
 from .ledgers import HeldLedgers, UnknownPassword
 from .lineages import Lineage, displace_older, find_lineages, was_deleted
-from .report import REPORT_FORMAT, RestoredStream, RollForwardReport
+from .removal import LOCK_SECONDS, DeferredLedgers, remove_stream
+from .report import REPORT_FORMAT, Notes, RestoredStream, RollForwardReport
+from .settings import prepare_stream, restore_defaults
 from .sinks import committed_receipts, restore_sinks, stored_markers
 from .survey import survey
 from .topics import RestoredTopics
@@ -57,7 +65,6 @@ from .topics import RestoredTopics
 log = logging.getLogger(__name__)
 
 STREAMS_AT_ONCE = 32
-LOCK_SECONDS = 30.0
 
 _LASTING = (
     InvalidStreamNameError, SegmentFormatError, StreamConflictError, StreamMetadataError, StreamNotFoundError,
@@ -146,27 +153,31 @@ class _Attempt:
         self._ledgers = ledgers
         self._namespaces: dict[str, Streams] = {}
         self._unsettled: set[int] = set()
+        self._unneeded: set[int] = set()
+        self._notes = Notes()
 
     async def run(self) -> None:
         self._state = await self._records.advance(self._state.value, self._state.version)  # stops a former holder
         candidates, baseline = await self._records.ids(FOUND), self._baseline
+        await gather_bounded(self._ledgers.relocate, sorted(await self._records.ids(MOVED)), STREAMS_AT_ONCE)
         found = await survey(self._ledgers, candidates)
         markers = await stored_markers(self._tree, found.labels)
         committed = committed_receipts(found, baseline, markers)
         lineages = find_lineages(baseline, found.labels, {each.ledger_id for each in committed})
-        lineages = [each for each in lineages if not was_deleted(each, baseline)]
+        lineages = [each for each in lineages if not (was_deleted(each, baseline) or await self._is_alias(each))]
         displace_older(lineages)
-        topics = await self._open_namespaces(lineages)
+        decisions: dict[str, list[Label]] = defaultdict(list)
+        for label in (each for each in found.labels if each.decision):
+            decisions[label.namespace].append(label)
+        topics = await self._open_namespaces(lineages, decisions)
         await self._rename(lineages, [*topics.values()])
-        due = [
-            each for each in lineages if each.sightings or each.displaced or (each.saved and each.saved.open_ledgers)
-        ]
-        streams = [each for each in await gather_bounded(self._adopt, due, STREAMS_AT_ONCE) if each is not None]
-        names = {path: await topics[path].restore() for path in sorted({each.namespace for each in due})}
+        streams = [*filter(None, await gather_bounded(self._restore_stream, lineages, STREAMS_AT_ONCE))]
+        changed = {*decisions, *(each.namespace for each in streams), *(e.namespace for e in lineages if e.sightings)}
+        names = {path: await self._restore_namespace(path, topics[path], decisions[path]) for path in sorted(changed)}
         await restore_sinks(self._tree, self._ledgers, baseline, committed, markers)
         await self._restore_transactions(lineages)
         settled = found.drafts | {each.ledger_id for each in found.labels if self._is_decided(each)}
-        settled = settled - self._unsettled | found.unneeded
+        settled = (settled | self._unneeded) - self._unsettled | found.unneeded
         ledgers = [await self._ledgers.get(each) for each in sorted(candidates)]
         settled |= {each.id for each in ledgers if each.closed and each.id not in self._unsettled}
         report = RollForwardReport(
@@ -175,8 +186,50 @@ class _Attempt:
             tuple(sorted(found.drafts & settled - {each.id for label in committed for each in label.ledgers})),
             tuple(sorted(self._ledgers.failed)),
             self._may_lack_receipts(),
+            tuple(sorted(self._notes.repeated)),
+            tuple(sorted(self._notes.doubts)),
+            tuple(sorted(self._notes.uncertain)),
+            await self._may_lack_decisions(found.labels),
+            tuple(sorted(self._namespaces)),
         )
-        await self._finish(report, settled, {path: new for path, each in topics.items() if (new := each.new_names())})
+        aside = any(each.displaced and not each.ends for each in lineages)  # no ACL was written for a side name
+        closed = {path: new for path, each in topics.items() if (new := each.new_names())}
+        await self._finish(report, settled, closed if report.may_lack_decisions or aside else {})
+
+    async def _is_alias(self, lineage: Lineage) -> bool:
+        """Return whether only old receipts know a stream, and their segments belong to another stream of the backup."""
+        if lineage.saved or not all(each.label.decision for each in lineage.sightings):
+            return False
+        ledgers = [await self._ledgers.get(each.ledger_id) for one in lineage.sightings for each in one.completed()]
+        return any(each.stored and each.held for each in ledgers)
+
+    async def _restore_namespace(self, path: str, topics: RestoredTopics, decisions: list[Label]) -> dict[str, str]:
+        """Repeat the decisions that concern no single stream. Return each partition's topic."""
+        namespace = self._namespaces[path]
+        await restore_defaults(namespace.context, decisions, self._baseline, self._notes)
+        for restore in (restore_acls, restore_users):
+            await restore(namespace, decisions, self._baseline, self._notes)
+        await gather_bounded(self._keep_receipt, decisions, STREAMS_AT_ONCE)
+        return await topics.restore(self._notes)
+
+    async def _keep_receipt(self, label: Label) -> None:
+        """Give a receipt its metadata and another day, because the same backup may be restored again."""
+        ledger, own = await self._ledgers.get(label.ledger_id), label.ledgers[0]
+        kept = self._namespaces[label.namespace].context.receipts(StreamPolicy())
+        if not ledger.closed:
+            await kept.enlist(ledger.id, own.custom[MARK].encode("latin-1"), expired=False)
+            with suppress(UnknownPassword):
+                await ledger.adopt(own, await ledger.end())
+
+    async def _may_lack_decisions(self, labels: Sequence[Label]) -> bool:
+        """Return whether older releases may have been in use, or several bookies are gone or have lost data."""
+        baseline, ledgers = self._baseline, self._ledgers
+        if self._may_lack_receipts() or baseline.format_level < DECISION_RECEIPTS:
+            return True
+        recent = (each for each in labels if each.ledger_id >= baseline.first_id and not each.decision)
+        refilling = await BookieRecords(self._client.context.driver.unwrapped).refilling()
+        absent = ledgers.failed | set(baseline.bookies).difference(ledgers.bookies)
+        return any(each.stamp is None for one in recent for each in one.streams) or len(absent.union(refilling)) > 1
 
     def _may_lack_receipts(self) -> bool:
         age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)
@@ -203,7 +256,14 @@ class _Attempt:
         await self._records.add_ids(SETTLED, settled)
         await self._records.put(REPORT, REPORT_FORMAT.encode(report))
         asked: list[str] = [each for each in self._ledgers.bookies if each not in self._ledgers.failed]
-        needs_review = bool(report.streams or (report.may_lack_commits and report.unpublished))
+        needs_review = bool(
+            report.streams
+            or report.repeated
+            or report.doubts
+            or report.uncertain
+            or self._unneeded
+            or (report.may_lack_commits and report.unpublished)
+        )
         done = RollForwardState(self._state.value.hold_ms, True, needs_review, [], asked, new_topics)
         await self._records.advance(done, self._state.version)
         log.log(
@@ -212,17 +272,21 @@ class _Attempt:
             len(report.streams),
         )
 
-    async def _open_namespaces(self, lineages: Sequence[Lineage]) -> dict[str, RestoredTopics]:
-        grouped, tree = defaultdict(list), self._tree
+    async def _open_namespaces(
+        self, lineages: Sequence[Lineage], decisions: dict[str, list[Label]]
+    ) -> dict[str, RestoredTopics]:
+        grouped, tree = defaultdict(list, {path: list[Lineage]() for path in decisions}), self._tree
         for each in lineages:
             grouped[each.namespace].append(each)
         for path, some in grouped.items():
             self._namespaces[path] = Streams(self._client, tree, path, None, None, AsyncExitStack())
+            context = self._namespaces[path].context
+            context.decisions.enabled, context.ledgers = False, DeferredLedgers(context, self._unneeded)
             if path in self._baseline.namespaces or any(each.saved for each in some):
                 continue
-            newest = max((each.sightings[-1] for each in some), key=lambda one: one.label.ledger_id)
+            newest = max((each.sightings[-1] for each in some), key=lambda one: one.label.ledger_id, default=None)
             await NamespaceSettings(tree, path).put(
-                newest.stream.defaults | await self._namespaces[path].context.defaults.own()
+                (newest.stream.defaults if newest else {}) | await context.defaults.own()
             )
             try:
                 await resolve(tree, path)
@@ -230,16 +294,20 @@ class _Attempt:
                 await tree.make(f"{path}/{CLUSTER}")
                 await tree.write(f"{path}/{CLUSTER}", (await self._client.context.driver.instance_id() or "").encode())
                 await bind(tree, path, encode_binding(Binding.to(self._baseline.uri)))
-        return {path: RestoredTopics(self._namespaces[path], some) for path, some in grouped.items()}
+        return {
+            path: RestoredTopics(self._namespaces[path], some, decisions.get(path, ()), self._baseline)
+            for path, some in grouped.items()
+        }
 
     async def _rename(self, lineages: Sequence[Lineage], topics: Sequence[RestoredTopics]) -> None:
-        """Move streams to their side names, record that, and then move the renamed ones on. Names may be swapped."""
+        """Remove streams or move them aside, record that, and then move the renamed ones on. Names may be swapped."""
         saved = {each.saved_path: each for each in lineages if each.saved_path is not None}
         if (displaced := self._state.value.displaced) is None:
             for some in topics:
                 await some.displace_partitions()
+            await gather_bounded(self._remove, [each for each in saved.values() if each.ends], STREAMS_AT_ONCE)
             for path, each in saved.items():
-                if each.displaced or path != each.path:
+                if (each.displaced or path != each.path) and not each.ends:
                     await self._move(each, path.removeprefix(f"{each.namespace}/"), each.side_name)
             displaced = [path for path, each in saved.items() if each.displaced]
             state = replace(self._state.value, displaced=displaced, needs_review=True)
@@ -247,8 +315,43 @@ class _Attempt:
         for path in displaced:
             saved[path].displaced = True
         for path, each in saved.items():
-            if path != each.path and not each.displaced:
+            if path != each.path and not (each.displaced or each.ends):
                 await self._move(each, each.side_name, each.name)
+
+    @property
+    def _guard(self) -> Check:
+        return Check(self._records.state_path, self._state.version)
+
+    async def _remove(self, lineage: Lineage) -> None:
+        name = (lineage.saved_path or "").removeprefix(f"{lineage.namespace}/")
+        try:
+            await remove_stream(self._namespaces[lineage.namespace].context, name, self._guard)
+        except _LASTING as error:
+            self._notes.doubts.add(f"cannot delete stream {name} in {lineage.namespace} again: {error}")
+
+    async def _restore_stream(self, lineage: Lineage) -> RestoredStream | None:
+        title, saved = f"stream {lineage.name} in {lineage.namespace}", lineage.saved
+        if lineage.ends:
+            own = {each.stored_ledger_id for one in lineage.sightings for each in one.segments}
+            for ledger_id in sorted(each for each in own if each is not None):  # the backup may have their metadata
+                await self._namespaces[lineage.namespace].context.ledgers.delete(ledger_id, is_marked)
+            if any(each.label.decision and not each.label.decision.topic for each in lineage.decided(Action.DELETION)):
+                self._notes.repeated.add(f"deleted {title}")
+            return None
+        if lineage.sightings and lineage.sightings[-1] in lineage.decided(Action.DELETION, committed=False):
+            self._notes.doubts.add(f"a deletion of {title} was interrupted, so it is kept; delete it if it is unwanted")
+        if saved and not (
+            lineage.sightings or lineage.displaced or saved.open_ledgers or await self._lacks_start(saved)
+        ):
+            return None
+        return await self._adopt(lineage)
+
+    async def _lacks_start(self, saved: SavedStream) -> bool:
+        """Return whether bookies may have deleted the oldest ledger of an idle stream."""
+        if saved.oldest is None:
+            return self._baseline.stamps is None and saved.completed > 0
+        ledger = await self._ledgers.get(saved.oldest[1])
+        return ledger.stored is None or len(ledger.held) < ledger.stored.value.write_quorum or not ledger.has_all(0)
 
     async def _move(self, lineage: Lineage, old: str, new: str) -> None:
         context = self._namespaces[lineage.namespace].context
@@ -274,8 +377,10 @@ class _Attempt:
         result = replace(unchanged, new=lineage.saved is None, former_name=None if former == lineage.home else former)
         own = {each.stored_ledger_id or 0 for one in lineage.sightings for each in one.segments}
         try:
-            stream = await prepare_stream(self._namespaces[lineage.namespace].context, lineage)
-            adoption = Adoption(stream, lineage, self._ledgers, Check(self._records.state_path, self._state.version))
+            stream = await prepare_stream(
+                self._namespaces[lineage.namespace].context, lineage, self._baseline, self._notes
+            )
+            adoption = Adoption(stream, lineage, self._ledgers, self._guard, self._baseline)
             await adoption.run()
         except _LASTING as error:
             if isinstance(error, UnknownPassword) and not self._forced:
@@ -283,6 +388,9 @@ class _Attempt:
             self._unsettled |= own
             return replace(result, problem=str(error))
         self._unsettled |= adoption.unsettled
+        self._unneeded |= adoption.unneeded
+        if adoption.was_truncated:
+            self._notes.repeated.add(f"truncated stream {lineage.home} in {lineage.namespace}")
         if adoption.gaps:  # an unused copy may have some of those records
             copies = [one.label.ledger_id for one in lineage.sightings if one.label.kind is Kind.COPY]
             self._unsettled.update([each for each in copies if not (await self._ledgers.get(each)).closed])

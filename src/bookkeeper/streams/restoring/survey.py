@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ...errors import StreamMetadataError
 from ...metadata.walking import gather_bounded
@@ -49,6 +49,13 @@ async def survey(ledgers: HeldLedgers, ledger_ids: Iterable[int]) -> Survey:
     return found
 
 
+async def _with_outcome(ledger: HeldLedger, label: Label) -> Label:
+    """Return the last label of a decision's receipt, with the decision's streams where other labels have theirs."""
+    if ledger.highest > 0 and (records := await ledger.records(1)):
+        label = decode_label(records[-1], ledger.id) or label
+    return replace(label, streams=label.decision.streams) if label.decision else label
+
+
 async def _examine(ledger: HeldLedger, found: Survey) -> None:
     if not ledger.held:
         found.unneeded.add(ledger.id)
@@ -62,6 +69,8 @@ async def _examine(ledger: HeldLedger, found: Survey) -> None:
         label = decode_label(last[-1], ledger.id)
         if label is None:
             found.unneeded.add(ledger.id)
+    if label is not None and label.decision is not None:
+        label = await _with_outcome(ledger, label)
     if label is not None:
         found.labels.append(label)
         if label.kind is Kind.RECEIPT:

@@ -14,6 +14,10 @@ offloaded copies too. Retention and offload advance only `before`, which hides o
 `seen` (optional, pairs of segment number and time): when retention first saw segments completed (`ages`).
 `seen_dirty` (optional): the same for compaction's minimum lag, which keeps its sightings for a different time.
 
+`offset` (optional): the sequence id at `before`, so that a partition's start does not depend on its oldest ledger.
+
+`receipt` (optional): the name and contents of the newest receipt of a truncation, which replaces the earlier ones.
+
 `before` never decreases. The mark is written before segments are flagged as truncated, and each such transaction checks
 the mark's version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
 mark is deleted with its stream and never recreated (`names.logs`).
@@ -29,6 +33,7 @@ from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
 from ...metadata.versions import Version
 from ...record_format import RecordFormat, Style
 from ..dlsn import DLSN, stored_text
+from ..formats.label import Cut
 from ..names.paths import LogPaths, check_layout
 from .ages import Sightings
 
@@ -49,16 +54,24 @@ class Mark:
     deleted: DLSN = NOWHERE
     seen: Sightings = ()
     seen_dirty: Sightings = ()
+    offset: int | None = None
+    receipt: tuple[str, Cut] | None = None
+
+    def cut(self, freed: int) -> Cut:
+        """Describe this truncation for a receipt. `freed` is the highest number of a segment that is to be deleted."""
+        freed = max(freed, self.receipt[1].freed if self.receipt else 0)
+        return Cut(stored_text(self.before), stored_text(self.discarded), self.offset, freed)
 
     @property
     def unchanged(self) -> Check:
         """An operation that fails its transaction if the stream's truncation state has changed since it was read."""
         return Check(self.path, self.version)
 
-    def advanced(self, before: DLSN, *, discard: bool = False) -> Mark:
+    def advanced(self, before: DLSN, *, discard: bool = False, offset: int | None = None) -> Mark:
         """Return a copy with the truncation point advanced to `before`. `discard` truncates offloaded records too."""
         discarded = max(before, self.discarded) if discard else self.discarded
-        return replace(self, before=max(before, self.before), discarded=discarded)
+        offset = offset if before > self.before else self.offset
+        return replace(self, before=max(before, self.before), discarded=discarded, offset=offset)
 
     def write(self) -> Write:
         """Return the versioned metadata write that stores this truncation state, for the caller to commit."""
@@ -111,6 +124,8 @@ class _Stored(NamedTuple):
     deleted_tag: int | None = None
     seen: Sightings | None = None
     seen_dirty: Sightings | None = None
+    offset: int | None = None
+    receipt: tuple[str, Cut] | None = None
 
 
 _FORMAT = RecordFormat(_Stored, "truncation mark", Style.SORTED, StreamMetadataError, optional=_Stored._fields[1:])
@@ -120,7 +135,9 @@ def _encode(mark: Mark) -> bytes:
     discarded, deleted = (stored_text(each) if each > NOWHERE else None for each in (mark.discarded, mark.deleted))
     before, superseded = stored_text(mark.before), mark.superseded or None
     seen = mark.seen or None, mark.seen_dirty or None
-    return _FORMAT.encode(_Stored(before, superseded, discarded, deleted, mark.deleted.tag, *seen))
+    return _FORMAT.encode(
+        _Stored(before, superseded, discarded, deleted, mark.deleted.tag, *seen, mark.offset, mark.receipt)
+    )
 
 
 def _position(text: str | None, tag: int | None = None) -> DLSN:
@@ -134,4 +151,6 @@ def _mark(path: str, node: Node) -> Mark:
         before, discarded = _position(found.before), _position(found.discarded)
         deleted = _position(found.deleted, found.deleted_tag)
         seen = found.seen or (), found.seen_dirty or ()
-        return Mark(path, before, node.version, found.superseded or 0, discarded, deleted, *seen)
+        return Mark(
+            path, before, node.version, found.superseded or 0, discarded, deleted, *seen, found.offset, found.receipt
+        )

@@ -1,6 +1,7 @@
 """Truncates a stream, deletes its truncated segments and applies retention (spec streams §10.1, §10.2, §15.4).
 
-1. **Commit.** The position to truncate to is stored in the stream's metadata (see the module `mark`).
+1. **Commit.** The position to truncate to is stored in the stream's metadata (see the module `mark`), and then in
+   a receipt, from which a restore repeats the truncation.
 2. **Mark.** Earlier segments are marked as truncated, oldest first, in as many transactions as needed. Their metadata
    nodes are replaced instead of updated, because clients cache nodes by name (spec streams §4.4). New readers skip
    marked segments, and open readers are notified.
@@ -18,12 +19,13 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, takewhile
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
 from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
+from ..formats.label import Cut
 from ..formats.segment import SegmentMetadata, encode_segment
 from ..formats.segment import Truncation as Marking
 from ..names.pages import is_page
@@ -34,7 +36,7 @@ from ..segments.ledgers import LedgerCheck, stores
 from ..segments.tags import issued, tagged_in
 from .ages import with_safe_times, with_sighting
 from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
-from .mark import Mark, load_mark
+from .mark import NOWHERE, Mark, load_mark
 from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,14 @@ class Ledgers(Protocol):
         """Return the length of a closed ledger in bytes; 0 if it was deleted."""
 
 
+class CutReceipts(NamedTuple):
+    """The receipts of one stream's truncations."""
+
+    store: Callable[[Cut], Awaitable[str | None]]
+    """Returns the new receipt's name, or None if it could not be stored."""
+    discard: Callable[[str], Awaitable[None]]
+
+
 @dataclass(frozen=True, slots=True)
 class Retained:
     """The result of a truncation or purge."""
@@ -81,12 +91,14 @@ class Truncation:
         ledgers: Ledgers,
         life: int | None = None,
         preserve: Preserve | None = None,
+        receipts: CutReceipts | None = None,
     ) -> None:
         """Prepare to truncate a stream. `life` is the stream's unique id; if None, it is looked up on first use."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
         self._preserve = preserve
+        self._receipts = receipts
         self._list = SegmentList(tree, paths, CODEC)
         self._mark_path = None if life is None else paths.truncation(life)
 
@@ -115,19 +127,42 @@ class Truncation:
 
         return await self._update_mark(change)
 
-    async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
+    async def _store_receipt(self, mark: Mark, freed: int) -> None:
+        """Store a receipt unless the mark has an equal one. A stream keeps one, however often it is truncated."""
+        old, wanted = mark.receipt, mark.cut(freed)
+        if self._receipts is None or mark.before == NOWHERE or (old is not None and old[1] == wanted):
+            return
+        if (name := await self._receipts.store(wanted)) is None:
+            return
+
+        async def change(now: Mark) -> Mark:
+            return replace(now, receipt=(name, wanted)) if now.receipt == old else now
+
+        await self._update_mark(change)
+        if old is not None:
+            await self._receipts.discard(old[0])
+
+    async def truncate(
+        self, before: DLSN, *, discard: bool = True, offset: int | None = None, frees: bool = False
+    ) -> DLSN:
         """Hide the records before a position, and return where the stream now starts.
 
         The result is earlier than requested if the position is in an open segment, and later if the stream was already
         truncated further. `discard` truncates offloaded copies too. Call `delete_truncated` to free the space.
+
+        - `offset`: the sequence id at `before`, if known.
+        - `frees`: the caller deletes the truncated segments next, so that one receipt can cover both steps.
         """
 
         async def change(mark: Mark) -> Mark:
             near = await self._list.refresh(focus=Focus(before.segment))
-            return mark.advanced(attainable(near, before), discard=discard)
+            reached = attainable(near, before)
+            return mark.advanced(reached, discard=discard, offset=offset if reached == before else None)
 
-        await self._update_mark(change)
-        return await self.finish()
+        mark = await self._update_mark(change)
+        start = await self.finish()
+        await self._store_receipt(mark, min(before, mark.before).segment if frees else 0)
+        return start
 
     async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Delete the given segments from the start of the stream, keeping their offloaded copies readable. Return the
@@ -240,11 +275,11 @@ class Truncation:
         """Delete a truncated segment's ledger, but keep its metadata, which is needed to number the next segment."""
         for segment in (listed := await self._list.refresh(focus=Focus(newest.number))):
             if segment.holds(newest) and segment.truncation is TRUNCATED:
-                await self._mark()
                 await self._prepare_deletion([segment], listed)
                 await self._delete_ledger(segment)
 
     async def _prepare_deletion(self, doomed: Sequence[SegmentMetadata], listed: Sequence[SegmentMetadata]) -> None:
+        await self._store_receipt(await self._mark(), doomed[-1].number)
         later = [each for each in listed if each.number > doomed[-1].number]
         for _ in range(MAX_ATTEMPTS):
             with suppress(RecordChanged, RecordExists, NoSuchRecord):
@@ -317,7 +352,7 @@ class Truncation:
         mark = await self._mark()
         if policy.mode is RetentionMode.NONE:
             return Retained(mark.before)
-        unread = await self.unread() if policy.protect_subscriptions else None
+        unread = await self._protected(policy)
         segments = await self._decisive(policy, now_ms, unread, mark.before)
         if policy.max_age is not None and latest_ms is not None:
             segments = await self._dated(segments, policy.max_age, latest_ms())
@@ -329,7 +364,7 @@ class Truncation:
         before = cut(policy, gone)
         if before is not None and (live := [each for each in gone if each.truncation is not TRUNCATED]):
             self._log_expiry(live, policy, now_ms)  # first, so that no crash leaves a deletion unexplained
-        begins = await (self.finish() if before is None else self.truncate(before, discard=False))
+        begins = await (self.finish() if before is None else self.truncate(before, discard=False, frees=True))
         deleted = await self.delete_truncated(gone)
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
             await self.delete_ledger_of(gone[-1])
@@ -338,6 +373,17 @@ class Truncation:
                 "stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].last_number
             )
         return Retained(begins, deleted)
+
+    async def expiring(self, policy: RetentionPolicy, now_ms: int) -> list[SegmentMetadata]:
+        """Return the retained segments that `apply` may delete now, by their stored times."""
+        if policy.mode is not RetentionMode.AUTO:
+            return []
+        segments = await self._decisive(policy, now_ms, unread := await self._protected(policy), NOWHERE)
+        gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
+        return [each for each in gone if each.truncation is not TRUNCATED]
+
+    async def _protected(self, policy: RetentionPolicy) -> DLSN | None:
+        return await self.unread() if policy.protect_subscriptions else None
 
     def _log_expiry(self, segments: Sequence[SegmentMetadata], policy: RetentionPolicy, now_ms: int) -> None:
         age, records = (now_ms - segments[-1].completed_ms) / 1000, sum(each.stored_records for each in segments)

@@ -1,4 +1,4 @@
-"""Writes *receipts*: small ledgers that label a publish, offload or adoption, for restores (spec streams §5.7).
+"""Writes *receipts*: small ledgers that label a publish, offload or decision, for restores (spec streams §5.7).
 
     <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created;
                                                   for a sink, further lines with its marker's path and run
@@ -6,10 +6,12 @@
 The label is stored before the metadata transaction, and a second entry after it. So an acknowledged change has both,
 and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers,
 unless the newest rotating backup is older. Those of a sink's latest publish stay, so that a restore finds its marker.
+Period 0 lists the ledgers that a restore has found deleted, which thus go as soon as garbage collection resumes.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -46,11 +48,32 @@ KEPT_PERIODS = 144
 MAX_KEPT_PERIODS = 7 * KEPT_PERIODS
 """The limit while backups fail, which must not fill the store."""
 DELETED_AT_ONCE = 32
+EXPIRY_SECONDS = 2.0
+"""How long the first receipt of a period may spend on deleting expired ones."""
 
 
 def certain_ms() -> int:
     """Return the age of a backup up to which no later receipt has expired, with an hour's allowance for clocks."""
     return (KEPT_PERIODS - 6) * PERIOD_MS
+
+
+class Receipt:
+    """A receipt that is being written. Its `name` is its path below the directory of receipts."""
+
+    def __init__(self, ledgers: StreamLedgers, ledger: LedgerWriter, name: str) -> None:
+        self.name = name
+        self._ledgers = ledgers
+        self._ledger = ledger
+
+    async def add(self, label: Label) -> None:
+        own = LedgerLabel.of(self._ledger.metadata)
+        await self._ledger.append(replace(label, ledgers=[own, *label.ledgers]).as_entry())
+
+    async def confirm(self) -> None:
+        await self._ledger.append(COMMITTED)
+
+    async def close(self) -> None:
+        await self._ledgers.close(self._ledger)
 
 
 class Receipts:
@@ -69,14 +92,12 @@ class Receipts:
         - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
         """
         try:
-            ledger = await self._create(label, pin)
+            receipt = await self.begin(label, pin)
             try:
-                own = LedgerLabel.of(ledger.metadata)
-                await ledger.append(replace(label, ledgers=[own, *label.ledgers]).as_entry())
                 yield
-                await ledger.append(COMMITTED)
+                await receipt.confirm()
             finally:
-                await self._ledgers.close(ledger)
+                await receipt.close()
         except (ClientClosedError, AccessError):
             raise
         except BKError as error:
@@ -87,6 +108,31 @@ class Receipts:
         async with self.around(label, pin):
             pass
 
+    async def begin(self, label: Label, pin: Sequence[str] = ()) -> Receipt:
+        """Store the first entry of a receipt, which the caller must close. Raises `BKError` and `MetadataError`."""
+        receipt = await self._create(label, pin)
+        try:
+            await receipt.add(label)
+        except BaseException:
+            await receipt.close()
+            raise
+        return receipt
+
+    async def discard(self, name: str) -> None:
+        """Delete a receipt without a pin before it expires."""
+        period, _, ledger_id = f"{self._directory}/{name}".rpartition("/")
+        await self._delete(period, period, int(ledger_id))
+
+    async def enlist(self, ledger_id: int, mark: bytes, *, expired: bool) -> None:
+        """Have a ledger with this creator's id deleted like a new receipt, or like an expired one."""
+        await self._tree.make(period := f"{self._directory}/{0 if expired else await self._period()}")
+        with suppress(RecordExists):
+            await self._tree.create(f"{period}/{ledger_id}", mark)
+
+    async def _period(self) -> int:
+        now = await self._ledgers.clock.bounds()
+        return min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS
+
     async def _quorums(self, label: Label) -> tuple[int, int]:
         """Return the write and ack quorum of the safest published ledger, or else the policy's, within the cluster."""
         if label.ledgers:
@@ -96,23 +142,24 @@ class Receipts:
         bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
         return min(wanted.write_quorum, bookies), min(wanted.ack_quorum, bookies)
 
-    async def _create(self, label: Label, pin: Sequence[str]) -> LedgerWriter:
+    async def _create(self, label: Label, pin: Sequence[str]) -> Receipt:
         ledgers = self._ledgers.for_receipts(RECEIPT_KEY, *await self._quorums(label))
-        now = await self._ledgers.clock.bounds()
-        period = f"{self._directory}/{min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS}"
+        period = await self._period()
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             with suppress(RecordExists, LedgerExistError):
-                await self._register(period, ledger_id, "\n".join([self._ledgers.mark, *pin]))
-                return await ledgers.create_marked(ledger_id)
+                await self._register(f"{self._directory}/{period}", ledger_id, "\n".join([self._ledgers.mark, *pin]))
+                return Receipt(self._ledgers, await ledgers.create_marked(ledger_id), f"{period}/{ledger_id}")
 
     async def _register(self, period: str, ledger_id: int, text: str) -> None:
         create = partial(self._tree.create, f"{period}/{ledger_id}", text.encode())
         try:
             await create()
         except NoSuchRecord:
-            await self.expire(2)  # so that they do not accumulate where no maintenance runs
             await self._tree.make(period)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(EXPIRY_SECONDS):
+                    await self.expire(2)  # so that they do not accumulate where no maintenance runs
             await create()
 
     async def expire(self, max_periods: int | None = None) -> None:

@@ -15,10 +15,12 @@ from typing import NamedTuple
 
 from ...errors import InvalidArgumentError, StreamMetadataError
 from ...record_format import RecordFormat, Style
+from ..formats.label import Action
 from ..operations import Streams
+from .access_lists import AccessList
 from .errors import OldBrokerError, TopicError, TopicLimitError
 from .hosts import is_range, parse_range
-from .lists import Keyed, SharedList
+from .lists import Keyed
 from .members import old_brokers
 from .topic import DIRECTORY
 
@@ -289,8 +291,10 @@ _FORMAT = RecordFormat(
 )
 
 
-class AclList(SharedList[StoredAcls]):
+class AclList(AccessList[StoredAcls]):
     """The stored form of a namespace's ACLs."""
+
+    action = Action.ACLS
 
     def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace, "acls", StoredAcls())

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 
-from ...errors import BookKeeperError, StreamError
+from ...errors import BookKeeperError
 from ...metadata.walking import gather_bounded
 from ..context import NamespaceContext
-from ..formats.label import Kind, Label, StreamLabel
-from ..stream import Stream
+from ..formats.label import Kind, Label
+from .receipts import describe_stream
 
 log = logging.getLogger(__name__)
 
@@ -19,17 +20,9 @@ STREAMS_PER_RECEIPT = 64
 async def store_adoptions(context: NamespaceContext, names: Sequence[str]) -> None:
     """Only logs a failure, because a stream must stay readable as a topic while too few bookies are writable."""
 
-    async def describe(name: str) -> StreamLabel | None:
-        try:
-            stream = await Stream.load(context, name)
-            stream.segments.read_only_newest(1)
-            completed = [each for each in (await stream.segments.load()).segments if each.completed]
-            return (await stream.settings.describe(stream.records)).with_segments(completed[-1] if completed else None)
-        except StreamError:  # deleted or damaged, so no group can read it
-            return None
-
+    describe = partial(describe_stream, context)
     try:
-        receipts = context.receipts(await context.defaults.own_policy())
+        receipts = await context.default_receipts()
         for start in range(0, len(names), STREAMS_PER_RECEIPT):
             labels = await gather_bounded(describe, names[start : start + STREAMS_PER_RECEIPT], STREAMS_PER_RECEIPT)
             await receipts.store(Label(Kind.RECEIPT, context.path, [*filter(None, labels)], []))

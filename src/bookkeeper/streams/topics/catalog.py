@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -55,6 +54,7 @@ from .errors import (
 from .growth import Growths
 from .lists import Contents, LargeTable
 from .members import exclude_old_brokers, lowest_level
+from .receipts import TopicReceipts
 from .tables import FACTORS, Rows
 from .topic import (
     DESCRIPTION,
@@ -64,6 +64,7 @@ from .topic import (
     Origin,
     State,
     Topic,
+    adopted_id,
     check_topic_name,
     describe_topic,
     is_topic_name,
@@ -112,6 +113,7 @@ class Topics:
         self._context = namespace.context
         self._tree = namespace.context.tree
         self._runtime = namespace.context.runtime
+        self._receipts = TopicReceipts(namespace.context, self._check_intent)
         self._updating = asyncio.Lock()
 
     # --- reading ---
@@ -168,7 +170,7 @@ class Topics:
         stale = {
             topic.name: topic
             for topic, marker in zip(adopted, markers, strict=True)
-            if marker is None or _adopted_id(topic.name, marker.data) != topic.id
+            if marker is None or adopted_id(topic.name, marker.data) != topic.id
         }
         unknown = [name for name in names if is_topic_name(name) and (name not in stored or name in stale)]
         roots = await self._tree.get_many([paths(each).segments for name in unknown for each in (name, f"{name}/0")])
@@ -249,7 +251,7 @@ class Topics:
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())
         marker = await self._tree.get(path, fresh=True)
-        return None if marker is None else replace(topic, id=_adopted_id(topic.name, marker.data))
+        return None if marker is None else replace(topic, id=adopted_id(topic.name, marker.data))
 
     # --- operations ---
 
@@ -443,6 +445,7 @@ class Topics:
         uses a stream. A running broker, or another call, finishes the deletion.
         """
         check_topic_name(name)
+        await self._context.gate.enter()
         await self.adopt([name])
         if (topic := (await self.stored()).get(name)) is None or topic_id not in (None, topic.id):
             raise TopicNotFoundError(f"there is no topic {name}")
@@ -456,6 +459,8 @@ class Topics:
         await self.finish(name)
 
     async def _run(self, name: str, change: Change, dry_run: bool, factors: Rows | None = None) -> Topic:
+        if name != OFFSETS_TOPIC:
+            await self._context.gate.enter()  # or rolling forward would replace this change
         topic = (await self._update(change, dry_run, factors or {}))[name]
         if not dry_run:
             await self.finish(name)
@@ -466,19 +471,27 @@ class Topics:
     async def finish(self, name: str) -> None:
         """Complete a topic's pending change by creating, updating or deleting the streams of its partitions. Raises
         `StreamConflictError`, and the same errors as `create` and `delete`."""
+        if name != OFFSETS_TOPIC:
+            await self._context.gate.follow()
         for _ in range(MAX_ATTEMPTS):
             topic = (await self.stored()).get(name)
             if topic is None or topic.state is State.READY:
                 return
             await self._withdraw_if_used(topic)
-            step: Callable[[Topic, int], Awaitable[None]] = self._prepare_stream
-            result: Topic | None = replace(topic, partitions=len(topic.leaders), state=State.READY)
-            if topic.state is State.DELETING:
-                step, result = self._delete_stream, None
             with suppress(StreamConflictError):
-                await gather_bounded(partial(step, topic), range(len(topic.leaders)), CONCURRENT_STREAMS)
-                await self.update(partial(_finished, topic, result))
+                await self.update(partial(_finished, topic, await self._apply(topic)))
         raise StreamConflictError(f"topic {name} has too many concurrent changes; try again")
+
+    async def _apply(self, topic: Topic) -> Topic | None:
+        """Carry out a pending change in a topic's streams, and return the topic as it is then."""
+        partitions = range(len(topic.leaders))
+        if topic.state is State.DELETING:
+            await self._receipts.deleting(topic)
+            await gather_bounded(partial(self._delete_stream, topic), partitions, CONCURRENT_STREAMS)
+            return None
+        await gather_bounded(partial(self._prepare_stream, topic), partitions, CONCURRENT_STREAMS)
+        await self._receipts.changed(topic)
+        return replace(topic, partitions=len(partitions), state=State.READY)
 
     async def _check_unused(self, topic: Topic) -> None:
         """Raise `TopicExistsError` if the stream that a new partition would use already has records."""
@@ -568,16 +581,11 @@ class Topics:
                 await self._check_intent(topic)
                 if topic.adopted and not partition:
                     marker = await self._tree.get(stream.paths.topic, fresh=True)
-                    if marker is None or _adopted_id(topic.name, marker.data) != topic.id:
+                    if marker is None or adopted_id(topic.name, marker.data) != topic.id:
                         return  # another stream has taken the name
                 await stream.delete(lock)
             finally:
                 await lock.release()
-
-
-def _adopted_id(name: str, marker: bytes) -> str:
-    """Derive the id of a topic made from an existing stream, by hashing the topic's name and the stream's random id."""
-    return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
 
 
 def _checked_factor(factor: int) -> int:

@@ -15,9 +15,11 @@ from typing import NamedTuple
 from ...errors import InvalidArgumentError, StreamMetadataError
 from ...metadata.tree import Check
 from ...record_format import RecordFormat, Style
+from ..formats.label import Action
 from ..operations import Streams
+from .access_lists import AccessList
 from .errors import TopicError, TopicLimitError
-from .lists import Keyed, SharedList
+from .lists import Keyed
 
 HASHES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 """The hash function of each mechanism."""
@@ -89,8 +91,10 @@ _FORMAT = RecordFormat(
 )
 
 
-class Credentials(SharedList[ByUser]):
+class Credentials(AccessList[ByUser]):
     """The credentials of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
+
+    action = Action.USERS
 
     def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace, "credentials", {})

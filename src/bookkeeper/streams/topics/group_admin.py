@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -38,6 +39,7 @@ from .groups import (
 )
 from .offsets import (
     VISIBLE_AFTER_SECONDS,
+    Failures,
     Progress,
     epoch_of,
     group_progress,
@@ -46,6 +48,8 @@ from .offsets import (
 )
 from .topic import OFFSETS_TOPIC, Topic
 from .topic_admin import topic_not_found
+
+log = logging.getLogger(__name__)
 
 ResetTarget = StartAt | str | int
 
@@ -74,6 +78,8 @@ class GroupSummary:
     """The unconsumed records in the partitions that it has committed to."""
     uncommitted: int = 0
     """The records in the other partitions of its topics. `auto.offset.reset` decides whether it reads them."""
+    unreadable: Sequence[TopicPartition] = ()
+    """Its partitions whose offsets cannot be read now. The counts omit them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,15 +101,20 @@ async def summarize_groups(
     namespace: Streams, groups: Mapping[str, StoredGroup], topic: str | None = None
 ) -> list[GroupSummary]:
     """Return the lag of each group, in one topic or in all."""
-    lags = await groups_lag(namespace, groups)
-    others = await uncommitted_offsets(namespace, groups, lags)
+    failures: Failures = {}
+    lags = await groups_lag(namespace, groups, failures)
+    others = await uncommitted_offsets(namespace, groups, lags, failures)
+    for (name, index), error in sorted(failures.items()):
+        log.warning("the groups' lag omits partition %d of %s: %s", index, name, error)
+    unreadable = {name: failures.keys() & {*group.offsets, *group.owners} for name, group in groups.items()}
     return [
         GroupSummary(
             name,
             len(group.members),
-            sorted({key[0] for key in (*lags[name], *group.owners)}),
+            sorted({key[0] for key in (*lags[name], *group.owners, *unreadable[name])}),
             sum(each.lag for key, each in lags[name].items() if topic in (None, key[0])),
             sum(end - start for key, (start, end) in others[name].items() if topic in (None, key[0])),
+            tuple(sorted(unreadable[name])),
         )
         for name, group in groups.items()
     ]

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
-from ...errors import NoSuchLedgerError, StreamNotFoundError
+from ...errors import (
+    BKError,
+    BookKeeperError,
+    ClientClosedError,
+    MetadataStoreError,
+    NoSuchLedgerError,
+    StreamError,
+    StreamNotFoundError,
+)
 from ...metadata.id_blocks import BLOCK_BITS
 from ...metadata.walking import gather_bounded
 from ..formats.segment import SegmentMetadata, Truncation
@@ -18,6 +26,8 @@ from ..stream import Stream
 from .catalog import CONCURRENT_STREAMS, Topics
 from .groups import CommittedOffset, StoredGroup, StoredMember, TopicPartition
 from .topic import Topic
+
+Failures = dict[TopicPartition, BookKeeperError]
 
 MAX_EPOCH = (1 << 31) - 1
 
@@ -53,8 +63,12 @@ class Lag(NamedTuple):
 
 
 async def start_offset(history: History, segments: Sequence[SegmentMetadata]) -> int:
-    """Return a partition's log start offset, given its segments with known offsets. Reads at most one entry."""
+    """Return a partition's log start offset, given its segments with known offsets. Reads at most one entry, and
+    none if the truncation has stored the offset."""
     for segment in segments:
+        mark = await history.mark() if segment.truncation is Truncation.PARTLY else None
+        if mark is not None and mark.offset is not None and mark.before == segment.first:
+            return mark.offset
         if segment.truncation is not Truncation.TRUNCATED:
             return segment.sequence_id + await history.cursor(segment).records_before(segment.first)
     return segments[-1].sequence_id + segments[-1].records if segments else 0
@@ -128,8 +142,25 @@ async def group_lag(namespace: Streams, group: StoredGroup) -> dict[TopicPartiti
     return (await groups_lag(namespace, {"": group}))[""]
 
 
-async def groups_lag(namespace: Streams, groups: Mapping[str, StoredGroup]) -> dict[str, dict[TopicPartition, Lag]]:
-    """Return each consumer group's lag in the existing partitions it has committed to. Each partition is read once."""
+@contextmanager
+def _noting_failure(key: TopicPartition, failures: Failures | None) -> Iterator[None]:
+    try:
+        yield
+    except StreamNotFoundError:
+        pass  # deleted, and the topic list does not say so yet
+    except (BKError, StreamError) as error:
+        if failures is None or isinstance(error, MetadataStoreError | ClientClosedError):
+            raise
+        failures[key] = error
+
+
+async def groups_lag(
+    namespace: Streams, groups: Mapping[str, StoredGroup], failures: Failures | None = None
+) -> dict[str, dict[TopicPartition, Lag]]:
+    """Return each consumer group's lag in the existing partitions it has committed to. Each partition is read once.
+
+    - `failures`: collects the errors of unreadable partitions, which are then omitted instead of failing the call.
+    """
     topics = await Topics(namespace).stored()
     commits: dict[TopicPartition, dict[str, CommittedOffset]] = {}
     for group_id, group in groups.items():
@@ -138,16 +169,14 @@ async def groups_lag(namespace: Streams, groups: Mapping[str, StoredGroup]) -> d
                 commits.setdefault((name, partition), {})[group_id] = committed
 
     async def read(key: TopicPartition) -> dict[str, Lag]:
-        stream = topics[key[0]].stream(key[1])
-        try:
+        stream, lags = topics[key[0]].stream(key[1]), {}
+        with _noting_failure(key, failures):
             history = (await Stream.load(namespace.context, stream)).history
             segments = await history.with_sequence_ids(await history.ends())
-        except StreamNotFoundError:
-            return {}  # deleted, and the topic list does not say so yet
-        (start, end), lags = await offsets_of(stream, history, segments), {}
-        for group_id, committed in commits[key].items():
-            reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
-            lags[group_id] = Lag(committed.offset if reused is None else min(committed.offset, reused), start, end)
+            start, end = await offsets_of(stream, history, segments)
+            for group_id, committed in commits[key].items():
+                reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
+                lags[group_id] = Lag(committed.offset if reused is None else min(committed.offset, reused), start, end)
         return lags
 
     result: dict[str, dict[TopicPartition, Lag]] = {group_id: {} for group_id in groups}
@@ -181,10 +210,13 @@ async def group_progress(namespace: Streams, group: StoredGroup) -> list[Progres
 
 
 async def uncommitted_offsets(
-    namespace: Streams, groups: Mapping[str, StoredGroup], lags: Mapping[str, Mapping[TopicPartition, Lag]]
+    namespace: Streams,
+    groups: Mapping[str, StoredGroup],
+    lags: Mapping[str, Mapping[TopicPartition, Lag]],
+    failures: Failures | None = None,
 ) -> dict[str, dict[TopicPartition, Offsets]]:
     """Return the partitions that each group's lag omits: those without a commit that are assigned to a member or belong
-    to a topic with commits. Each partition is read once."""
+    to a topic with commits. Each partition is read once. `failures` is as for `groups_lag`."""
     topics = await Topics(namespace).stored()
     wanted, found = {}, {}
     for group_id, group in groups.items():
@@ -193,8 +225,8 @@ async def uncommitted_offsets(
         wanted[group_id] = sorted((group.owners.keys() | siblings) - lags[group_id].keys())
 
     async def read(key: TopicPartition) -> None:
-        if (topic := topics.get(key[0])) and 0 <= key[1] < topic.partitions:
-            with suppress(StreamNotFoundError):
+        if (topic := topics.get(key[0])) and 0 <= key[1] < topic.partitions and key not in (failures or ()):
+            with _noting_failure(key, failures):
                 found[key] = await stream_offsets(namespace, topic.stream(key[1]))
 
     await gather_bounded(read, sorted({key for keys in wanted.values() for key in keys}), CONCURRENT_STREAMS)

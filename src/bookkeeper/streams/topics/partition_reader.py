@@ -25,11 +25,19 @@ from typing import NamedTuple, Protocol, TypeVar
 from ...client.entry import EntrySpan, LedgerEntry
 from ...client.readable import read_spans
 from ...client.reader import LedgerReader
-from ...errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
+from ...errors import (
+    BKError,
+    BookKeeperError,
+    MetadataUnavailableError,
+    NoSuchEntryError,
+    NoSuchLedgerError,
+    StreamStateError,
+)
 from ...metadata.walking import gather_bounded
 from ...runtime import TaskScope
 from ..context import NamespaceContext
 from ..dlsn import DLSN
+from ..errors import CorruptEntryError
 from ..formats.decoding import decode_stored
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
@@ -190,6 +198,7 @@ class PartitionReader:
         self._codec_read_at = -1
         """The newest segment's ledger id when the codec was last read."""
         self._first: SegmentMetadata | None = None
+        self._start_is_exact = True
         """The segment that `start` was computed from."""
         self._last_entry = (0, -1)
         """The number of the open segment, and its entry with the newest record below `end`."""
@@ -313,7 +322,7 @@ class PartitionReader:
             await self._epoch.synchronise()
         first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
         if first is None or first != self._first:
-            self.start, self._first = max(self.start, await start_offset(history, segments)), first
+            await self._find_start(segments, first)
         last = segments[-1] if segments else None
         native = last is not None and not last.completed and not last.status & PRODUCER_STATE
         if native or self._codec_read_at != -1:
@@ -327,6 +336,19 @@ class PartitionReader:
         self.loaded = True
         if before != (True, self.start, segments[-2:]):
             self._on_change()
+
+    async def _find_start(self, segments: Sequence[SegmentMetadata], first: SegmentMetadata | None) -> None:
+        """If the oldest ledger is unreadable, the start of its segment stands in until a consumer needs that ledger."""
+        try:
+            start, self._start_is_exact = await start_offset(self.stream.history, segments), True
+        except (BKError, CorruptEntryError) as error:
+            if first is None or isinstance(error, MetadataUnavailableError):
+                raise
+            log.warning(
+                "%s: its oldest segment %d is unreadable, but the others work: %s", self.name, first.number, error
+            )
+            start, self._start_is_exact = first.sequence_id, False
+        self.start, self._first = max(self.start, start), first
 
     async def position_at(self, offset: int) -> DLSN:
         """Convert an offset in the log's range to a position."""
@@ -467,7 +489,10 @@ class PartitionReader:
 
     def is_as_written(self, start: int) -> bool:
         """Return whether no record from an offset on is removed, so that a cached copy may be served."""
-        return start >= self._compacted_end
+        may_be_truncated = (
+            not self._start_is_exact and self._first and start < self._first.sequence_id + self._first.records
+        )
+        return start >= self._compacted_end and not may_be_truncated
 
     async def continues_at(self, offset: int, has_room: bool) -> bool:
         """Return whether a read should go on because a completed segment starts at `offset`. One without records needs
@@ -498,6 +523,9 @@ class PartitionReader:
         async def read() -> C:
             if (segment := cursor.stored) is not listed:
                 await self.refresh()
+            if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
+                start = await start_offset(self.stream.history, [segment])
+                self.start, self._start_is_exact = max(self.start, start), segment == self._first
             if offset < self.start:  # truncated records must not pass for a gap
                 raise StreamStateError(f"offset {offset} was deleted while it was being read")
             visibility, stop = await self._committed(segment, offset, stable)

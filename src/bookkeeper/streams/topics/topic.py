@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
@@ -118,6 +119,11 @@ class Topic:
 def has_retention(topic: Topic) -> bool:
     """Return whether a topic's `cleanup.policy` includes `delete`, as the default does."""
     return (policy := topic.configs.get("cleanup.policy")) is None or "delete" in policy
+
+
+def adopted_id(name: str, marker: bytes) -> str:
+    """Derive the id of a topic made from an existing stream, by hashing the topic's name and the stream's random id."""
+    return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
 
 
 def is_topic_name(name: str) -> bool:

@@ -37,7 +37,7 @@ from ....metadata import walking
 from ....metadata.api import MetadataDriver, SessionEvent
 from ....metadata.bookie_records import UNKNOWN, Witness
 from ....metadata.restores import Hold, RestoreRecords
-from ....metadata.roll_forward import FOUND, SETTLED
+from ....metadata.roll_forward import FOUND, MOVED, SETTLED
 from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ....runtime import Runtime
 from ....runtime.steps import in_steps
@@ -265,6 +265,9 @@ class StoreGuard:
         assert self._records is not None
         if (rolling := await self._records.roll_forward_state()) and not rolling.value.done:
             await self._records.rolling.add_ids(FOUND, (each for each in at_risk if at_risk[each] is _Status.ORPHAN))
+            await self._records.rolling.add_ids(
+                MOVED, (each for each in at_risk if at_risk[each] is not _Status.ORPHAN)
+            )
         self._at_risk, self._report = at_risk, _report_of(at_risk, hold.time_ms, True if rolling else None)
         self._review_at = self._runtime.now() + REVIEW_SECONDS
 

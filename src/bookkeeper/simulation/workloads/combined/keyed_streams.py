@@ -39,7 +39,7 @@ from ..ledgers.clients import Program
 from ..ledgers.programs import Programs, eventually
 from ..simulation import Simulation
 from ..streams.base import namespace_of
-from .streams import LOCK_SECONDS
+from .streams import LOCK_SECONDS, expect_gone
 
 NAMES = ("x", "y")
 TOPIC = "table"
@@ -75,7 +75,7 @@ class KeyedPrograms:
         self._serials, self._records = count(), records
         self.checker = CompactionChecker(sim.cluster, sim.metadata, records, self._names, self.policy)
         sim.tap.entry_listeners.append(self.checker.contents.add)
-        records.on_restore = partial(self.checker.restored, sim.history.is_deleted)
+        records.on_restore = self.checker.restored
         self._next_listener, sim.cluster.store.on_change = sim.cluster.store.on_change, self._store_changed
         self.table: dict[str, tuple[str, Program]] = {
             "keyed writers": ("cw", self.write),
@@ -294,7 +294,8 @@ class KeyedPrograms:
         elif action < 0.6 and log.completed:
             row = rng.choice(log.completed)
             log.truncated_to = max(log.truncated_to, row.offset)
-            await namespace.truncate(name, row.position, delete=rng.random() < 0.7)
+            done = await namespace.truncate(name, row.position, delete=rng.random() < 0.7)
+            expect_gone(namespace, log.stream, done.truncated.segment)
             self._sim.world.feature("truncate")
         else:
             await self._configure(namespace, log, self.policy if rng.random() < 0.8 else None, rng.random() < 0.6)
@@ -336,19 +337,7 @@ class KeyedPrograms:
                 await Topics(namespace).delete(TOPIC)
         else:
             await namespace.delete(log.stream.name, lock_timeout=LOCK_SECONDS)
-
-    async def repeat_truncations(self, bk: BookKeeper) -> None:
-        """Repeat the truncations that a restore has undone. The other operator may take a name away meanwhile."""
-        for log in self._logs():
-            if log.undone_truncation is not None and self.checker.is_current(log, name := log.stream.name):
-                try:
-                    stream = await Stream.load(namespace_of(self._sim, bk).context, name)
-                    if self.checker.is_current(log, name):
-                        await stream.truncation().truncate(log.undone_truncation, discard=False)
-                        self._sim.world.sometimes("restore: a truncation is repeated")
-                except BookKeeperError:
-                    if self.checker.is_current(log, name):
-                        raise
+            expect_gone(namespace, log.stream)
 
     # --- after the faults ---
 

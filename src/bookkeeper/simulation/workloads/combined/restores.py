@@ -38,7 +38,6 @@ from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
 from ..simulation import Died, Simulation
 from ..streams.base import PATH, namespace_of
-from .keyed_streams import KeyedPrograms
 from .rotating_backups import RotatingBackups
 from .streams import URI, StreamPrograms
 
@@ -61,9 +60,7 @@ class Restorer:
         clients: Clients,
         replicas: NamedReplicaChecker,
         streams: StreamPrograms | None,
-        keyed: KeyedPrograms | None = None,
     ) -> None:
-        self._keyed = keyed
         self._sim, self._cluster, self._rng = sim, sim.cluster, sim.world.rng_for("restores")
         self._nemesis, self._clients, self._replicas, self._streams = nemesis, clients, replicas, streams
         self._versions = {
@@ -115,7 +112,7 @@ class Restorer:
                 self._nemesis.spawn(self._cluster.stop_bookie(name), f"stop {name}")
         if rng.random() < 0.3:  # an impatient operator
             self._clients.resume()
-        for step in (self._roll_forward, self._repeat_truncations, self._resume_gc):
+        for step in (self._roll_forward, self._resume_gc):
             await self._despite_crashes(step)
         sim.world.note(OPERATOR, "has resumed garbage collection")
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
@@ -288,18 +285,9 @@ class Restorer:
                 self._sim.world.sometimes("restore: rolling forward is interrupted")
             await asyncio.sleep(0.5)
 
-    async def _repeat_truncations(self) -> None:
-        """Truncate the keyed streams that have segments back whose ledgers were truncated and deleted."""
-
-        async def attempt(keyed: KeyedPrograms) -> None:
-            async with self._cluster.client(self._cluster.client_runtime(OPERATOR)) as bk:
-                await keyed.repeat_truncations(bk)
-
-        if self._keyed is not None:
-            await self._repeat("the truncation", partial(attempt, self._keyed))
-
     def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
-        """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
+        """Apply the manual's remedies for changed cookies, and for plain ledgers that the backup no longer describes.
+        Those need a newer backup or a rebuild, for which the lost store stands in. Streams get no help."""
         for key, cookie in cookies.items():
             tx.put(Table.COOKIES, key, cookie.data)
         _, rebuilt = summarise(lines, URI)
@@ -331,20 +319,21 @@ class Restorer:
     def _is_usable(self, saved: LedgerMetadata) -> bool:
         """Whether the cluster must cope with this metadata of a ledger by itself.
 
-        It need not if a writer or a recovery changed the last ensemble afterwards, or if an ack quorum has moved.
+        For a plain ledger it need not if a writer or a recovery changed the last ensemble afterwards, or if an ack
+        quorum has moved.
         """
-        versions = self._versions[saved.ledger_id]
+        versions, is_plain = self._versions[saved.ledger_id], STREAM_MARK not in saved.custom_metadata
         start = next(
             at for at, each in enumerate(versions) if (each.state, each.ensembles) == (saved.state, saved.ensembles)
         )
         displaced: set[BookieId] = set()
         for before, now in zip(versions[start:], versions[start + 1 :], strict=False):
-            if not before.closed and before.last_ensemble != now.last_ensemble:
+            if is_plain and not before.closed and before.last_ensemble != now.last_ensemble:
                 return False
             for first, ensemble in saved.ensembles.items():
                 displaced.update(old for old, new in zip(ensemble, now.ensembles[first], strict=True) if old != new)
         if displaced:
-            if len(displaced) >= saved.ack_quorum or self._nemesis.damaged:
+            if is_plain and (len(displaced) >= saved.ack_quorum or self._nemesis.damaged):
                 return False
             self.displaced[saved.ledger_id] = displaced
             self._sim.world.sometimes(f"restore: a ledger that is {saved.state.name} again had moved")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -44,6 +45,12 @@ TOPIC = "t"
 PARTITION = f"{TOPIC}/0"
 MAX_AGES = (1.0, 1.0, 3.0)
 LOCK_SECONDS = 2.0
+
+
+def expect_gone(namespace: Namespace, stream: Stream, before: float = math.inf) -> None:
+    """Expect a deletion to survive any restore, unless its client was warned that it has no receipt."""
+    if not namespace.context.decisions.missed:
+        stream.gone_before = max(stream.gone_before, before)
 
 
 class StreamPrograms:
@@ -223,11 +230,13 @@ class StreamPrograms:
             if segments := (await namespace.info(name)).segments:
                 number = rng.choice([number for number, _ in ledger_ids(segments)])
                 stream.truncated_before = max(stream.truncated_before, number)
-                await namespace.truncate(name, Position(number, 0, 0), delete=rng.random() < 0.7)
+                done = await namespace.truncate(name, Position(number, 0, 0), delete=rng.random() < 0.7)
+                expect_gone(namespace, stream, done.truncated.segment)
                 self._feature("truncate")
         else:
             stream.doomed = True
             await namespace.delete(name, lock_timeout=LOCK_SECONDS)
+            expect_gone(namespace, stream)
             with suppress(StreamExistsError):
                 renames = other in streams and rng.random() < 0.7
                 await (namespace.rename(other, name, lock_timeout=LOCK_SECONDS) if renames else namespace.create(name))
@@ -239,9 +248,10 @@ class StreamPrograms:
         return namespace.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, max_age)), stream.name)
 
     async def _replace_topic(self, namespace: Namespace, rng: random.Random) -> None:
-        if PARTITION in self.checker.streams:
-            self.checker.streams[PARTITION].doomed = True
+        if stream := self.checker.streams.get(PARTITION):
+            stream.doomed = True
             await Topics(namespace).delete(TOPIC)
+            expect_gone(namespace, stream)
         await self._create_topic(namespace, rng)
         self._feature("reuse a name")
 
@@ -265,8 +275,7 @@ class StreamPrograms:
     async def _verify(self, namespace: Namespace, stream: Stream) -> None:
         live = self.checker.live(stream)
         await namespace.recover(stream.name)
-        first = min(record.segment.number for record in live if record.segment)  # a restore revives deleted segments
-        async with namespace.open_reader(stream.name, Position(first, 0, 0), tail=False, skip_truncated=True) as reader:
+        async with namespace.open_reader(stream.name, tail=False, skip_truncated=True) as reader:
             payloads = [record.value or b"" async for record in reader]
         self.checker.delivered(payloads, from_start=True)
         if missing := [record.payload for record in live if record.payload not in payloads]:

@@ -208,7 +208,7 @@ class CombinedWorkload:
 
     async def _restore(self, clients: Clients) -> None:
         if self.configuration.restores:
-            self._restorer = Restorer(self.sim, self.faults.nemesis, clients, self._named, self._streams, self._keyed)
+            self._restorer = Restorer(self.sim, self.faults.nemesis, clients, self._named, self._streams)
             try:
                 async with time_limit("restoring the metadata", 2):
                     await self._restorer.run(self.configuration.seconds)
