@@ -16,7 +16,13 @@ from bookkeeper.administration.backup.restore import restore
 from bookkeeper.administration.backup.rotation import HISTORY, Entry, expired, newest_first, parse_name
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import CookieExists, text_of
-from bookkeeper.metadata.backup_status import RETIRED_SECONDS, BackupSummary, read_backup_summary, read_statuses
+from bookkeeper.metadata.backup_status import (
+    RETIRED_SECONDS,
+    BackupSummary,
+    read_backup_summary,
+    read_statuses,
+    request_backup,
+)
 from bookkeeper.metadata.formats.backup import BackupError
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import StoreRefused, Table
@@ -517,5 +523,16 @@ def test_a_retired_machine_leaves_no_lasting_finding(play):
             async with s.store() as driver:
                 assert {each.host for each in (await read_statuses(driver)).values()} == hosts
             await asyncio.sleep(9 * INTERVAL)
+
+    play(scenario)
+
+
+def test_a_change_without_a_receipt_is_backed_up_at_once_and_only_once(play):
+    async def scenario(site):
+        async with site.store() as driver:
+            await request_backup(driver, site.runtime().wall_ms())
+        number = (await site.backups(seconds=6)).number
+        await asyncio.sleep(INTERVAL / 2)
+        assert site.number() == number
 
     play(scenario)

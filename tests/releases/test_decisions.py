@@ -1,0 +1,83 @@
+"""Release 0.5.0 works beside the receipts of decisions, and either release restores its backups (spec streams §5.8)."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import bookkeeper.sync
+from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy
+from bookkeeper.testing import EmbeddedCluster
+
+from .record import extract
+
+pytestmark = pytest.mark.slow
+
+CLIENT = """
+import asyncio, json, sys
+import bookkeeper
+
+async def main(uri, backup, step):
+    async with bookkeeper.connect_admin(uri, metadata_only=True) as admin:
+        if step == "restore":
+            await admin.restore(await admin.plan_restore(backup))
+            return None
+        if step == "backup":
+            await admin.backup(backup)
+            return None
+        while (plan := await admin.plan_resume_gc()) and not plan.report:
+            await asyncio.sleep(0.2)
+        if step == "roll":
+            return None
+        if plan:
+            await admin.resume_gc(plan)
+    found = {}
+    async with bookkeeper.connect(uri) as bk, bookkeeper.open_namespace("/streams", client=bk) as ns:
+        async for name in ns.list(recursive=True):
+            await ns.truncate(name, bookkeeper.EARLIEST)
+            async with ns.open_reader(name, tail=False) as reader:
+                found[name] = "".join([each.value.decode() async for each in reader])
+        assert not (await ns.maintain()).failed
+        return found, [each.user for each in await ns.users.list()][:1], (await ns.policy("cut")).retention is not None
+
+print(json.dumps(asyncio.run(main(*sys.argv[1:]))))
+"""
+
+
+@pytest.mark.parametrize(("restores", "rolls"), [("new", "new"), ("old", "new"), ("new", "old")])
+def test_both_releases_read_and_restore_a_cluster_with_receipts(tmp_path, restores, rolls):
+    def run(release, step):
+        words = [sys.executable, "-c", CLIENT, cluster.uri, tmp_path / "backup", step]
+        return json.loads(subprocess.check_output(words, env=environments[release], timeout=300))
+
+    old = os.environ | {"PYTHONPATH": extract("d37b58f7", tmp_path), "BOOKKEEPER_COMPILED": "0"}
+    environments, decided = {"old": old, "new": None}, [{"cut": "bc"}, [], True]
+    with EmbeddedCluster(3) as cluster:
+        with bookkeeper.sync.open_namespace(f"distributedlog-{cluster.uri}?namespace=/streams", create=True) as ns:
+            ns.topics.create("t")
+            ns.users.set_password("left", b"secret")
+            for name in ("t/0", "gone", "cut"):
+                with ns.open_writer(name, create=True) as writer:
+                    _, second = writer.append(b"a"), writer.append(b"b")
+            run("old", "backup")
+            with ns.open_writer("cut") as writer:
+                writer.append(b"c")
+            ns.truncate("cut", second)
+            ns.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, 86400.0)), "cut")
+            ns.topics.delete("t")
+            ns.delete("gone")
+            ns.users.delete("left")
+        assert run("old", "read") == decided
+        for bookie in cluster.bookies:
+            cluster.stop_bookie(bookie)
+        for each in Path(cluster.uri.removeprefix("sqlite://")).parent.glob("meta.db*"):
+            each.unlink()
+        run(restores, "restore")
+        for bookie in cluster.bookies:
+            cluster.start_bookie(bookie)
+        run(rolls, "roll")
+        undone = [{"cut": "abc", "gone": "ab", "t/0": "ab"}, ["left"], False]
+        assert run("old", "read") == (decided if rolls == "new" else undone)
