@@ -38,6 +38,11 @@ def ledgers(site, *, receipts=False):
     return {each.ledger_id for each in stored if (RECEIPT_KEY in each.custom_metadata) == receipts}
 
 
+async def upgrade(site):
+    driver = site.bk.context.driver
+    await raise_format_level(driver.tree, await driver.cluster_directory(), FORMAT_LEVEL)
+
+
 @contextmanager
 def dying_before_the_outcome(monkeypatch):
     async def add(receipt, label, real=Receipt.add):
@@ -226,6 +231,39 @@ async def test_resuming_names_what_expires_and_refuses_if_the_settings_are_in_do
     await site.admin.resume_gc(await site.admin.plan_resume_gc())
 
 
+@pytest.mark.parametrize("writes", [False, True])
+@simulated
+async def test_a_default_that_was_lifted_without_a_receipt_waits_for_the_operator(site, writes):
+    site.ns.context.decisions.enabled = False
+    await site.write("a", "x")
+    await site.ns.set_policy(SHORT)
+    await site.back_up()
+    await site.ns.set_policy(StreamPolicy())
+    await site.write("a", *"y" * writes)
+    await site.restore()
+    await site.admin.roll_forward()
+    await asyncio.sleep(170)
+    plan = await site.admin.plan_resume_gc()
+    assert ([each.name for each in plan.expiring], len(plan.risks)) == (["a"], writes)
+
+
+@simulated
+async def test_a_newer_segment_that_is_gone_with_its_bookies_is_not_skipped(site):
+    await site.ns.set_policy(StreamPolicy(replication=Replication(2, 2, 2)))
+    await site.write("a", "x")
+    members = (await site.bk.get_ledger_metadata(*ledgers(site))).ensemble_at(0)
+    for each in members:
+        await site.cluster.stop_bookie(each.partition(":")[0])
+    await site.write("a", "y")
+    await site.restore()
+    for each in members:
+        await site.cluster.driver("w").cookies.remove(each, ANY)
+    assert (await site.admin.roll_forward()).streams[0].gaps == ((0, 0),)
+    with pytest.raises(BookKeeperError):
+        await site.read("a")
+    assert await site.read("a", skip_lost=True) == "y"
+
+
 @simulated
 async def test_topics_come_back_as_they_were_even_without_records(site):
     async def state():
@@ -233,14 +271,16 @@ async def test_topics_come_back_as_they_were_even_without_records(site):
         policies = {name: await site.ns.policy(name) for each in topics.values() for name in each.streams}
         return topics, policies, await contents(site)
 
-    driver, topics = site.bk.context.driver, Topics(site.ns)
-    await raise_format_level(driver.tree, await driver.cluster_directory(), FORMAT_LEVEL)
+    topics = Topics(site.ns)
+    await upgrade(site)
     for name in ("lifted", "emptied", "gone", "grown"):
         await topics.create(name, 3, {"retention.ms": "5000"})
         await site.write(f"{name}/1", "o")
     for name in ("adopted", "deleted"):
         await site.write(name, "a")
     await site.back_up()
+    await topics.configure("lifted", lambda _: {"retention.ms": "-1"})
+    await site.ns.set_policy(SHORT, "lifted/1")
     for name in ("lifted", "adopted"):
         await topics.configure(name, lambda _: {"retention.ms": "-1"})
     await topics.add_partitions("grown", 5)
@@ -270,8 +310,11 @@ async def test_whoever_finishes_a_topics_deletion_stores_its_receipt(site, monke
     assert (await contents(site), await Topics(site.ns).stored()) == ({}, {})
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True])
 @simulated
-async def test_revocations_are_repeated_and_an_interrupted_grant_is_not(site, monkeypatch):
+async def test_revocations_are_repeated_and_uncertain_grants_are_not(site, monkeypatch, is_upgraded):
+    if is_upgraded:
+        await upgrade(site)
     acls, labels, encode = Acls(site.ns), [], Label.encode
     monkeypatch.setattr(Label, "encode", lambda label: labels.append(repr(label)) or encode(label))
     await acls.add(map(acl, ("stays", "left", "back", "unsure")))
@@ -289,7 +332,13 @@ async def test_revocations_are_repeated_and_an_interrupted_grant_is_not(site, mo
     assert not any(each in label for each in secrets for label in labels)
     await site.restore()
     report = await site.admin.roll_forward()
-    assert await Acls(site.ns).read() == {acl("stays"), acl("back"), acl("new"), acl("barred", Permission.DENY)}
+    assert await Acls(site.ns).read() == {
+        acl("stays"),
+        acl("back"),
+        acl("barred", Permission.DENY),
+        *[acl("new")] * is_upgraded,
+    }
+    assert ("check: the ACLs of User:new in /ns were given Read on Topic t" in str(report)) != is_upgraded
     assert {each.user for each in await site.ns.users.list()} == {"stays"}
     assert "check: user rotated in /ns was changed after the backup" in str(report)
 

@@ -153,8 +153,10 @@ class StreamSettings(SettingsRecord):
 
     async def describe(self, records: LogRecords) -> StreamLabel:
         """Return the stream's identity with its own and the namespace's settings, which are read together."""
-        (defaults, _), (own, stamp) = await self._records.stamped(None, self._name)
-        return StreamLabel(self._name, records.life, own, defaults, records.topic_mark, stamp=stamp)
+        (defaults, shared), (own, stamp) = await self._records.stamped(None, self._name)
+        return StreamLabel(
+            self._name, records.life, own, defaults, records.topic_mark, stamp=stamp, defaults_stamp=shared
+        )
 
     async def keyed(self) -> bool:
         """Return whether the stream's records have keys and headers, even if the rest of its policy is invalid."""

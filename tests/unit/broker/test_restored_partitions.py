@@ -32,7 +32,9 @@ async def test_records_that_were_deleted_before_and_after_the_backup_stay_delete
     await delete_records(k, 1)
     backup = await back_up(k)
     await k.send(b"d", b"e")
-    await delete_records(k, 4)
+    for has_receipt in (False, True):  # the client repeats a request whose broker did not get that far
+        k.brokers.running["k1"].authorizer._namespace.context.decisions.enabled = has_receipt
+        await delete_records(k, 4)
     await asyncio.sleep(25)
     assert not any(each.gaps for each in (await lose_store(k, backup)).streams)
     assert (await k.send(b"f"), await k.offset(-2), await k.values()) == (5, 4, [b"e", b"f"])

@@ -101,6 +101,7 @@ class StreamLabel:
     """Records of the offload index."""
     stamp: int | None = None
     """The write id of `settings`, which orders them within this life. Release 0.5.0 omits it."""
+    defaults_stamp: int | None = None
 
     def with_segments(self, previous: SegmentMetadata | None, *segments: SegmentMetadata) -> Self:
         before = None if previous is None else encode_segment(as_written(previous, previous.last_number)).decode()

@@ -7,6 +7,7 @@ Receipts hold no credentials, so a user whose password was set after the backup 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from ..formats.label import Label
@@ -42,20 +43,29 @@ def _changed_rows(
     return rows
 
 
-async def restore_acls(namespace: Streams, labels: Sequence[Label], baseline: Baseline, notes: Notes) -> None:
+async def restore_acls(
+    namespace: Streams, labels: Sequence[Label], baseline: Baseline, notes: Notes, *, grants: bool
+) -> None:
+    """Without `grants`, only take access away, because a later revocation may have no receipt."""
+
     def revokes(key: Key, exists: bool) -> bool:
         return exists == (Acl.from_codes(*key).permission_type is Permission.DENY)
 
-    async def change(stored: StoredAcls) -> StoredAcls:
-        kept, added = stored.without(rows), {acl for acl, row in rows.items() if row.exists}
+    async def change(some: dict[Acl, _Row], stored: StoredAcls) -> StoredAcls:
+        kept, added = stored.without(some), {acl for acl, row in some.items() if row.exists}
         return StoredAcls(kept.acls | added, kept.confirmed | {acl for acl in added if is_range(acl.host)})
 
     acls = AclList(namespace)
-    if rows := {Acl.from_codes(*key): row for key, row in _changed_rows(acls, labels, baseline, revokes).items()}:
-        await acls.update(change)
+    rows = {Acl.from_codes(*key): row for key, row in _changed_rows(acls, labels, baseline, revokes).items()}
+    revoked = {acl: row for acl, row in rows.items() if revokes(acl, row.exists)}
+    for some in filter(None, (revoked, rows if grants else {})):  # apart, because the grants may not fit
+        await acls.update(partial(change, some))
     for acl, row in rows.items():
         subject = f"the ACLs of {acl.principal} in {namespace.path}"
-        if row.committed:
+        if not (grants or acl in revoked):
+            right = f"{acl.operation.label} on {acl.resource_type.label} {acl.resource_name}"
+            notes.doubts.add(f"{subject} were given {right} after the backup: repeat that unless it was revoked since")
+        elif row.committed:
             notes.repeated.add(f"changed {subject}")
         else:
             notes.doubts.add(f"a revocation in {subject} was interrupted, and now applies: see `bookkeeper acl list`")

@@ -94,7 +94,7 @@ class Adoption:
                 named = {
                     name: each for name, each in named.items() if each[0].completed or each[0].number > some[-1].number
                 }
-        collected = await self._review_start(chain)
+        collected = await self._review_start(chain) or self._hidden_earlier(chain)
         await self._review(chain, changed)
         await self._truncate(chain, changed, collected)
         await self._free(chain, collected)
@@ -173,6 +173,18 @@ class Adoption:
                 is_prefix = is_prefix and await chain.was_collected(each)
             collected = each if is_prefix else collected
         return collected
+
+    def _hidden_earlier(self, chain: Chain) -> SegmentMetadata | None:
+        """Like `_review_start`, for a start that an interrupted attempt has truncated already."""
+        saved, kept = self._lineage.saved, retained(chain.segments)
+        is_explained = self._cuts or self._offloads or any(each.label.overwrites for each in self._lineage.sightings)
+        if is_explained or not (saved and saved.oldest and chain.segments):
+            return None
+        last, (number, _, offset) = chain.segments[-1], saved.oldest
+        if kept and kept[0].number <= number:
+            return None
+        self._add_gap(offset, (kept[0].sequence_id if kept else last.sequence_id + last.records) - offset)
+        return next((each for each in reversed(chain.segments) if each.truncation is Truncation.TRUNCATED), None)
 
     async def _review(self, chain: Chain, changed: Sequence[SegmentMetadata]) -> None:
         """Sort the segments that the backup lacks into restored ones and gaps."""

@@ -34,8 +34,8 @@ class SavedStream:
     last_ledger: int | None = None
     """That segment's original ledger."""
     open_ledgers: list[int] = field(default_factory=list)
-    oldest: tuple[int, int] | None = None
-    """The number and ledger of its first retained, completed segment that has a ledger."""
+    oldest: tuple[int, int, int] | None = None
+    """The number, ledger and first offset of its first retained, completed segment that has a ledger."""
 
 
 @dataclass(slots=True)
@@ -136,6 +136,7 @@ def _add_node(baseline: Baseline, named: set[int | None], node: TreeNode) -> Non
                 continue
             named.add(segment.stored_ledger_id)
             if segment.stored_ledger_id is not None and segment.truncation is not Truncation.TRUNCATED:
-                stream.oldest = min(own := (segment.number, segment.stored_ledger_id), stream.oldest or own)
+                own = segment.number, segment.stored_ledger_id, segment.sequence_id
+                stream.oldest = min(own, stream.oldest or own)
             if segment.last_number >= stream.completed:
                 stream.completed, stream.last_ledger = segment.last_number, segment.ledger_of(segment.last_number)

@@ -8,11 +8,14 @@ from dataclasses import dataclass
 
 from ...errors import StreamError
 from ...metadata.walking import gather_bounded
+from ..names.namespaces import NamespaceSettings
 from ..operations import Streams
 from ..retention.choice import RetentionPolicy
+from ..retention.policies import decode_policy
 from ..stream import Stream
 from ..topics.catalog import CONCURRENT_STREAMS, Topics
 from ..topics.configs import effective_policy
+from ..topics.topic import Topic
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +36,16 @@ class Expiring:
 async def find_expiring(namespace: Streams, uncertain: Container[tuple[str, str]]) -> list[Expiring]:
     """Return the streams of a namespace that are about to lose records. Changes nothing."""
     context, path = namespace.context, namespace.path
-    topics = {stream: topic for topic in (await Topics(namespace).stored()).values() for stream in topic.streams}
-    defaults = await context.defaults.own()
+    topics: dict[str, Topic] = {}
+    with suppress(StreamError):
+        topics = {stream: topic for topic in (await Topics(namespace).stored()).values() for stream in topic.streams}
 
     async def examine(name: str) -> Expiring | None:
         with suppress(StreamError):  # retention fails on it as well
-            settings, records = context.settings(name), 0
+            records = 0
             topic, is_uncertain = topics.get(name), (path, name) in uncertain
-            policy = effective_policy(topic, await settings.own(), defaults) if topic else await settings.policy()
+            (defaults, _), (own, _) = await NamespaceSettings(context.tree, path).stamped(None, name)
+            policy = effective_policy(topic, own, defaults) if topic else decode_policy(defaults | own, name)
             if policy.retention is not None and policy.retention != RetentionPolicy():
                 truncation = (await Stream.load(context, name)).truncation()
                 expired = await truncation.expiring(policy.retention, context.runtime.wall_ms())

@@ -74,6 +74,8 @@ class HeldLedgers:
         self._reread_until: float | None = None
         self.may_miss_ledgers = len(self._optional) > 1
         """Whether all replicas of a ledger could be on bookies that may return."""
+        self.may_have_lost_ledgers = False
+        """Whether all replicas of a ledger could have been on bookies that are absent or have lost data."""
         self.failed: set[BookieId] = set()
         self.gave_up = False
         """Whether an entry has stayed unreadable."""
@@ -203,7 +205,7 @@ class HeldLedger:
         is absent or may have lost data."""
         source = self._source
         if self.held or source.may_miss_ledgers or self.stored is None:
-            return not (self.held or source.may_miss_ledgers)
+            return not (self.held or source.may_miss_ledgers or source.may_have_lost_ledgers)
         members = {each for ensemble in self.stored.value.ensembles.values() for each in ensemble}
         asked = sorted(members.intersection(source.bookies) - source.failed)
         lists = await concurrently(

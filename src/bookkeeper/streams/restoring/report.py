@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from ...errors import StreamMetadataError
 from ...record_format import RecordFormat, Style
+from ..topics.errors import TopicError
 
 SHOWN_IDS = 20
 
@@ -39,6 +43,14 @@ class Notes:
     repeated: set[str] = field(default_factory=set)
     doubts: set[str] = field(default_factory=set)
     uncertain: set[tuple[str, str]] = field(default_factory=set)
+
+    @contextmanager
+    def unless_damaged(self, subject: str) -> Iterator[None]:
+        """Report an error that another attempt would not overcome, so that it does not keep all streams closed."""
+        try:
+            yield
+        except (StreamMetadataError, TopicError) as error:
+            self.doubts.add(f"cannot repeat the changes to {subject}: {error}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,6 @@ from ...errors import (
     Unsupported,
 )
 from ...metadata.api import MetadataDriver, Versioned
-from ...metadata.bookie_records import BookieRecords
 from ...metadata.format_level import DECISION_RECEIPTS
 from ...metadata.restores import UNREPORTED_REMEDY, RestoreRecords
 from ...metadata.roll_forward import BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
@@ -53,6 +52,7 @@ from ..topics.transactions.restoring import complete_notices
 from .access import restore_acls, restore_users
 from .adoption import Adoption
 from .baseline import BASELINE_FORMAT, Baseline, SavedStream
+from .expiring import find_expiring
 from .ledgers import HeldLedgers, UnknownPassword
 from .lineages import Lineage, displace_older, find_lineages, was_deleted
 from .removal import LOCK_SECONDS, DeferredLedgers, remove_stream
@@ -98,6 +98,8 @@ async def roll_forward(
                 known.append((await driver.ledgers.read(ledger_id)).value.password or b"")
         ledgers = HeldLedgers(client, bookies, [*dict.fromkeys(known)], without)
         ledgers.failed.update(without or ())
+        gone = set(baseline.bookies).difference(bookies).union(ledgers.failed, await records.bookies.refilling())
+        ledgers.may_have_lost_ledgers = len(gone) > 1
         await _Attempt(client, records, state, baseline, ledgers, without is not None).run()
     finally:
         await lock.release()
@@ -173,7 +175,7 @@ class _Attempt:
         await self._rename(lineages, [*topics.values()])
         streams = [*filter(None, await gather_bounded(self._restore_stream, lineages, STREAMS_AT_ONCE))]
         changed = {*decisions, *(each.namespace for each in streams), *(e.namespace for e in lineages if e.sightings)}
-        names = {path: await self._restore_namespace(path, topics[path], decisions[path]) for path in sorted(changed)}
+        names = {path: await self._restore_namespace(path, topics[path], found.labels) for path in sorted(changed)}
         await restore_sinks(self._tree, self._ledgers, baseline, committed, markers)
         await self._restore_transactions(lineages)
         settled = found.drafts | {each.ledger_id for each in found.labels if self._is_decided(each)}
@@ -189,7 +191,7 @@ class _Attempt:
             tuple(sorted(self._notes.repeated)),
             tuple(sorted(self._notes.doubts)),
             tuple(sorted(self._notes.uncertain)),
-            await self._may_lack_decisions(found.labels),
+            self._may_lack_decisions(found.labels),
             tuple(sorted(self._namespaces)),
         )
         aside = any(each.displaced and not each.ends for each in lineages)  # no ACL was written for a side name
@@ -203,14 +205,18 @@ class _Attempt:
         ledgers = [await self._ledgers.get(each.ledger_id) for one in lineage.sightings for each in one.completed()]
         return any(each.stored and each.held for each in ledgers)
 
-    async def _restore_namespace(self, path: str, topics: RestoredTopics, decisions: list[Label]) -> dict[str, str]:
+    async def _restore_namespace(self, path: str, topics: RestoredTopics, labels: Sequence[Label]) -> dict[str, str]:
         """Repeat the decisions that concern no single stream. Return each partition's topic."""
-        namespace = self._namespaces[path]
-        await restore_defaults(namespace.context, decisions, self._baseline, self._notes)
-        for restore in (restore_acls, restore_users):
-            await restore(namespace, decisions, self._baseline, self._notes)
-        await gather_bounded(self._keep_receipt, decisions, STREAMS_AT_ONCE)
-        return await topics.restore(self._notes)
+        namespace, baseline, notes = self._namespaces[path], self._baseline, self._notes
+        own = [each for each in labels if each.namespace == path]
+        await gather_bounded(self._keep_receipt, [each for each in own if each.decision], STREAMS_AT_ONCE)
+        with notes.unless_damaged(f"the default settings of {path}"):
+            await restore_defaults(namespace.context, own, baseline, notes)
+        with notes.unless_damaged(f"the ACLs of {path}"):  # brokers grant nothing from a damaged list
+            await restore_acls(namespace, own, baseline, notes, grants=not self._may_lack_decisions(labels))
+        with notes.unless_damaged(f"the users of {path}"):
+            await restore_users(namespace, own, baseline, notes)
+        return await topics.restore(notes)
 
     async def _keep_receipt(self, label: Label) -> None:
         """Give a receipt its metadata and another day, because the same backup may be restored again."""
@@ -221,15 +227,13 @@ class _Attempt:
             with suppress(UnknownPassword):
                 await ledger.adopt(own, await ledger.end())
 
-    async def _may_lack_decisions(self, labels: Sequence[Label]) -> bool:
+    def _may_lack_decisions(self, labels: Sequence[Label]) -> bool:
         """Return whether older releases may have been in use, or several bookies are gone or have lost data."""
         baseline, ledgers = self._baseline, self._ledgers
         if self._may_lack_receipts() or baseline.format_level < DECISION_RECEIPTS:
             return True
         recent = (each for each in labels if each.ledger_id >= baseline.first_id and not each.decision)
-        refilling = await BookieRecords(self._client.context.driver.unwrapped).refilling()
-        absent = ledgers.failed | set(baseline.bookies).difference(ledgers.bookies)
-        return any(each.stamp is None for one in recent for each in one.streams) or len(absent.union(refilling)) > 1
+        return any(each.stamp is None for one in recent for each in one.streams) or ledgers.may_have_lost_ledgers
 
     def _may_lack_receipts(self) -> bool:
         age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)
@@ -263,6 +267,7 @@ class _Attempt:
             or report.uncertain
             or self._unneeded
             or (report.may_lack_commits and report.unpublished)
+            or (report.may_lack_decisions and await self._has_expired_records())
         )
         done = RollForwardState(self._state.value.hold_ms, True, needs_review, [], asked, new_topics)
         await self._records.advance(done, self._state.version)
@@ -271,6 +276,9 @@ class _Attempt:
             "rolled %d streams of the restored metadata forward; review `bookkeeper metadata roll-forward`",
             len(report.streams),
         )
+
+    async def _has_expired_records(self) -> bool:
+        return any([await find_expiring(each, ()) for each in self._namespaces.values()])
 
     async def _open_namespaces(
         self, lineages: Sequence[Lineage], decisions: dict[str, list[Label]]

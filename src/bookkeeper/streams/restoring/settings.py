@@ -18,7 +18,7 @@ from ..rows.schema import SCHEMA
 from ..settings import schema_in
 from ..stream import Stream
 from .baseline import Baseline, block_of
-from .lineages import Lineage, Sighting
+from .lineages import Lineage, Sighting, sightings_of
 from .report import Notes
 
 _DELETING = policies.RETENTION, policies.COMPACTION
@@ -89,13 +89,22 @@ def _is_uncertain(lineage: Lineage, baseline: Baseline, chosen: dict[str, Any]) 
 async def restore_defaults(
     context: NamespaceContext, labels: Sequence[Label], baseline: Baseline, notes: Notes
 ) -> None:
-    """Store the newest settings of a namespace."""
+    """Store the newest settings of a namespace, and note if a label shows a later change that has no receipt."""
     changes = [(each, each.decision) for each in labels if each.decision and each.decision.defaults is not None]
-    if not changes:
-        return
-    label, last = max(changes, key=lambda it: (block_of(it[0].ledger_id), it[1].stamp, it[0].ledger_id))
-    if baseline.lacks(label.ledger_id, path := settings_path(context.path, None), last.stamp):
-        await NamespaceSettings(context.tree, context.path).put(last.defaults or {})
-        notes.repeated.add(f"changed the default settings of {context.path}")
-    if not last.committed and baseline.lacks(label.ledger_id, path, last.stamp + 1):
-        notes.uncertain.add((context.path, ""))
+    path, first_id, stamp = settings_path(context.path, None), baseline.first_id, 0
+    if changes:
+        label, last = max(changes, key=lambda it: (block_of(it[0].ledger_id), it[1].stamp, it[0].ledger_id))
+        first_id, stamp = max(first_id, label.ledger_id), last.stamp
+        if baseline.lacks(label.ledger_id, path, stamp):
+            await NamespaceSettings(context.tree, context.path).put(last.defaults or {})
+            notes.repeated.add(f"changed the default settings of {context.path}")
+        if not last.committed and baseline.lacks(label.ledger_id, path, stamp + 1):
+            notes.uncertain.add((context.path, ""))
+    chosen = (await context.defaults.own()).get(policies.RETENTION)
+    for label, seen in sightings_of(each for each in labels if each.ledger_id >= first_id):
+        if seen.defaults_stamp is None:
+            may_be_later = label.decision is None
+        else:
+            may_be_later = seen.defaults_stamp > stamp and baseline.lacks(label.ledger_id, path, seen.defaults_stamp)
+        if may_be_later and seen.defaults.get(policies.RETENTION) != chosen:
+            notes.uncertain.add((context.path, ""))

@@ -94,7 +94,8 @@ class RestoredTopics:
                 await self._topics._register(adopted, MAX_PARTITIONS)
             stored = await self._topics.stored()
         for name in sorted(self._labelled.keys() & stored.keys() - {OFFSETS_TOPIC}):
-            await self._configure(stored[name], current, notes)
+            with notes.unless_damaged(f"topic {name} in {self._context.path}"):
+                await self._configure(stored[name], current, notes)
         return {stream: name for name, topic in stored.items() for stream in topic.streams}
 
     async def _configure(self, topic: Topic, current: Mapping[str, Lineage], notes: Notes) -> None:
@@ -114,10 +115,9 @@ class RestoredTopics:
         async def follow(partition: int) -> None:
             lineage = current.get(name := topic.stream(partition))
             own = lineage and newer_settings(lineage, self._baseline)
-            if own and (seen := described_topic(name, own.stream.settings)) and seen.configs == topic.configs:
-                return
-            if own and (newest is None or _age(own) > _age(newest)):  # a later change has no receipt
-                notes.uncertain.add((path, name))
+            if own and (newest is None or _age(own) >= _age(newest)):
+                if (seen := described_topic(name, own.stream.settings)) and seen.configs != topic.configs:
+                    notes.uncertain.add((path, name))  # a later change has no receipt
             elif newest is not None:
                 await self._topics._prepare_stream(topic, partition)
 

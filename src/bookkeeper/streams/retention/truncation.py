@@ -161,7 +161,7 @@ class Truncation:
 
         mark = await self._update_mark(change)
         start = await self.finish()
-        await self._store_receipt(mark, min(before, mark.before).segment if frees else 0)
+        await self._store_receipt(mark, min(before, mark.before).segment - 1 if frees else 0)
         return start
 
     async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
@@ -266,6 +266,7 @@ class Truncation:
 
     async def free(self) -> list[SegmentMetadata]:
         """Like `delete_truncated`, but also delete the newest completed segment's ledger if that is fully truncated."""
+        await self._store_receipt(await self._mark(), 0)  # of a truncation whose client has died
         deleted = await self.delete_truncated()
         if (left := await self._list.refresh(focus=Focus(0))) and left[0].truncation is TRUNCATED:
             await self.delete_ledger_of(left[0])
