@@ -8,6 +8,7 @@ One collector serves all partitions. A pass runs every `gcWaitTime`:
 3. Compact the logs whose live share is below the minor or major threshold: punch out their deleted ledgers
    (`punching`), or else copy their live entries and delete them. This can take days, so steps 1 and 2 are repeated
    between logs every `gcWaitTime`.
+4. In a major compaction, copy the logs that are mostly holes, so that the number of files follows the live data.
 
 A rewritten entry leaves a superseded copy, which is garbage although its ledger is live. Finding those takes a scan, so
 a log is scanned only if they could bring it below the threshold, and rescanned only after another rewrite.
@@ -88,6 +89,10 @@ disk can fill within `gcWaitTime`."""
 
 APART_SHARE = 1 / 16
 """A compaction gives its survivors their own log if they fill this share of one. Fewer would leave many tiny files."""
+
+SPARSE_SHARE = 0.2
+"""A major compaction copies a punched log whose live bytes are below this share of its length. That bounds the sizes of
+the logs at five times the live data, and copies at most one byte for every four that were deleted."""
 
 HEADROOM_FACTOR = 4
 """On an almost full disk, a log is copied at once only if this many such copies would leave the bookie writable."""
@@ -511,6 +516,8 @@ class GarbageCollector:
         kind.running = True
         try:
             await self._compact_kind(kind, now)
+            if kind is self.major:
+                await self._merge_sparse_logs(now)
         finally:
             kind.running = False
         if self.outside_hours:
@@ -544,7 +551,6 @@ class GarbageCollector:
         and stop once the bookie is writable again.
         """
         threshold = READ_ONLY_THRESHOLD if last_resort else kind.threshold
-        end = now + kind.max_seconds if kind.max_seconds > 0 else None
         limit = self._configuration.logSizeLimit if self._configuration.useTargetEntryLogSizeForGc else None
         worked = False  # on the previous log
         free = [await directory.movable_bytes() for directory in self._directories]
@@ -555,7 +561,7 @@ class GarbageCollector:
                 if worked and self._reclaim_is_due:
                     await self._reclaim()
                 worked = False
-                if kind.held or self.outside_hours or (end is not None and self._runtime.now() > end):
+                if self._must_stop(kind, now):
                     break
                 if last_resort and self._pressure is not Pressure.READ_ONLY:
                     break
@@ -571,6 +577,34 @@ class GarbageCollector:
                     await self._compact(number, directory, log_id, apart)
                     worked = True
             await directory.close_survivors_log()
+
+    def _must_stop(self, kind: LogCompaction, began: float) -> bool:
+        return kind.held or self.outside_hours or 0 < kind.max_seconds < self._runtime.now() - began
+
+    async def _merge_sparse_logs(self, began: float) -> None:
+        """Copy the logs that are mostly holes. Oldest first, so that entries which expire together share a log.
+
+        This frees no blocks, so it follows the rest of a major compaction, and never takes the last free space.
+        """
+        share = min(SPARSE_SHARE, self.major.threshold)
+        for number, directory in enumerate(self._directories):
+            uses = self._uses[number]
+            sparse = sorted(log_id for log_id, use in uses.items() if use.is_sparse(share))
+            apart = sum(uses[log_id].live for log_id in sparse) >= APART_SHARE * self._configuration.logSizeLimit
+            for log_id in sparse:
+                if self._reclaim_is_due:
+                    await self._reclaim()
+                if self._must_stop(self.major, began) or self._pressure is Pressure.READ_ONLY:
+                    break
+                if log_id in uses and await self._has_room(directory, uses[log_id]):
+                    await self._compact(number, directory, log_id, apart)
+            if sparse:
+                await directory.close_survivors_log()
+
+    async def _has_room(self, directory: Partition, use: LogUsage) -> bool:
+        """Whether all of a log's live entries can be copied before any of its space is freed."""
+        tight = self._pressure >= Pressure.TIGHT and HEADROOM_FACTOR * use.live >= self._headroom
+        return not tight and 2 * use.live <= await directory.movable_bytes()
 
     async def _find_orphans(self, directory: Partition, log_id: int, use: LogUsage) -> None:
         """Find the records of an entry log that a crash or a failed flush left out of the index, and count them as
@@ -633,8 +667,7 @@ class GarbageCollector:
                 await self._rate.take(sum(batch.records.sizes) if self._by_bytes else len(batch.records))
             moved += await directory.rewrite(batch, apart)
 
-        tight = self._pressure >= Pressure.TIGHT and HEADROOM_FACTOR * uses[log_id].live >= self._headroom
-        stepwise = tight or 2 * uses[log_id].live > await directory.movable_bytes()
+        stepwise = not await self._has_room(directory, uses[log_id])
         try:
             if not stepwise:
                 generation, mover = directory.index_generation, directory.mover(log_id)

@@ -52,6 +52,10 @@ class LogUsage:
             return self.live < threshold * self.total
         return self.live < threshold * self.live_when_punched
 
+    def is_sparse(self, share: float) -> bool:
+        """Whether the log has holes, and its live bytes are below this share of its length."""
+        return self.freed > 0 and self.live < share * (self.total + self.freed)
+
     def live_share(self, log_size_limit: int | None) -> float:
         """The fraction of an entry log's bytes that are live. With `log_size_limit` (`useTargetEntryLogSizeForGc`), a
         log that has garbage is measured against that limit if the limit exceeds its real size."""
