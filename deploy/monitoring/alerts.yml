@@ -287,7 +287,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The group {{ $labels.group }} has stopped consuming {{ $labels.topic }}"
-          description: "`bookkeeper group info` shows its members. Restart them, or delete an unused group."
+          description: "`bookkeeper group info` shows its members. Restart them, or delete an unused group. By default, this alert ends after a day without members and commits."
 
       - alert: BookKeeperConsumerGroupLagging
         expr: sum by (job, group, topic) (broker_group_lag) > 100000

@@ -442,7 +442,7 @@ tests:
       - series: broker_log_end_offset{job="bookkeeper",instance="k1",topic="t",partition="0"}
         values: 10+10x20
       - series: broker_group_committed_offset{job="bookkeeper",instance="k2",group="g",topic="t",partition="0"}
-        values: 5+0x20
+        values: 5+0x17 stale
       - series: broker_group_committed_offset{job="bookkeeper",instance="k2",group="busy",topic="t",partition="0"}
         values: 0+10x20
     alert_rule_test:
@@ -453,7 +453,8 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper, group: g, topic: t}
             exp_annotations:
               summary: "The group g has stopped consuming t"
-              description: "`bookkeeper group info` shows its members. Restart them, or delete an unused group."
+              description: "`bookkeeper group info` shows its members. Restart them, or delete an unused group. By default, this alert ends after a day without members and commits."
+      - {alertname: BookKeeperConsumerGroupStalled, eval_time: 20m, exp_alerts: []}
 
   - interval: 1m
     input_series:

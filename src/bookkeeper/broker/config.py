@@ -130,6 +130,8 @@ class BrokerConfiguration(BaseModel):
     """The number of logs that store the groups, which limits the coordinating brokers. It is fixed at first use."""
     offsets_retention_minutes: float = Field(10_080, gt=0)
     """The time after which an idle group is deleted."""
+    group_metrics_retention_minutes: float = Field(1440, gt=0)
+    """The time without members and commits after which a group has no metrics, and so raises no alerts."""
     offsets_retention_check_interval_ms: int | None = Field(None, ge=10)
     """The interval at which idle groups are checked. Default: `log.retention.check.interval.ms`."""
 

@@ -30,10 +30,7 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
 
     async def metrics(_request: Request) -> Reply:
         out = Exposition(windows)
-        for export in (_cluster, _clients, _authorization, _cleaner, _transactions):
-            export(broker, out)
-        for export_many in (_topics, _partitions, _groups):
-            await export_many(broker, out)
+        await broker_metrics(broker, out)
         process_metrics(runtime.files, started_ms, out)
         return Reply(200, out.page().encode(), METRICS)
 
@@ -50,6 +47,14 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
         yield Endpoint(host.strip("[]"), server.port)
     finally:
         await server.close()
+
+
+async def broker_metrics(broker: Broker, out: Exposition) -> None:
+    """Export all metrics except those of the process."""
+    for export in (_cluster, _clients, _authorization, _cleaner, _transactions):
+        export(broker, out)
+    for export_many in (_topics, _partitions, _groups):
+        await export_many(broker, out)
 
 
 def _cluster(broker: Broker, out: Exposition) -> None:
@@ -123,18 +128,23 @@ async def _groups(broker: Broker, out: Exposition) -> None:
     coordinators = broker.coordinators.open.values()
     out.gauge("broker_loading_coordinators", sum(not coordinator.is_loaded for coordinator in coordinators))
     out.gauge("broker_unwritable_coordinators", sum(coordinator.is_unwritable for coordinator in coordinators))
-    count = 0
+    count = abandoned = 0
     for coordinator in list(coordinators):
         for name, stored in list(coordinator.stored.items()):
+            if (count := count + 1 + len(stored.offsets)) >= SMALL_STEP:
+                count = 0
+                await asyncio.sleep(0)
             group = coordinator.groups.get(name)
-            out.gauge("broker_group_members", 0 if group is None else len(group.members), {"group": name})
+            members = 0 if group is None else len(group.members)
+            if not members and coordinator.is_abandoned(stored):
+                abandoned += 1
+                continue
+            out.gauge("broker_group_members", members, {"group": name})
             async for (topic, partition), committed in one_by_one(stored.offsets.items()):
                 if topic in broker.cluster.topics and broker.cluster.topics[topic].id == committed.topic_id:
                     labels = {"group": name, "topic": topic, "partition": str(partition)}
                     out.gauge("broker_group_committed_offset", committed.offset, labels)
-            if (count := count + 1 + len(stored.offsets)) >= SMALL_STEP:
-                count = 0
-                await asyncio.sleep(0)
+    out.gauge("broker_abandoned_groups", abandoned)
 
 
 def _transactions(broker: Broker, out: Exposition) -> None:

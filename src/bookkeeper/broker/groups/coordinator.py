@@ -135,6 +135,11 @@ class Coordinator:
     def exists(self, group_id: str) -> bool:
         return group_id in self.stored or group_id in self.groups
 
+    def is_abandoned(self, group: StoredGroup) -> bool:
+        """Return whether a group has had no member and no commit for `group.metrics.retention.minutes`."""
+        oldest = self._clock.cached().earliest - self._shared.config.group_metrics_retention_minutes * 60_000
+        return not (group.members or group.pending) and _last_use(group) < oldest
+
     def group(self, group_id: str, *, create: bool = False) -> Group | ConsumerGroup:
         """Return a consumer group. For an unknown id, return an empty one, which is kept only with `create`."""
         if (group := self.groups.get(group_id)) is not None:
@@ -359,8 +364,7 @@ class Coordinator:
                 self.append(removal_change(name, void))
             if name in self.groups and (left := self.groups[name].topics_left({each for each, _ in group.offsets})):
                 self._expire_offsets(name, left, oldest)
-            latest = max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
-            if name not in self.groups and not group.pending and (latest < oldest or not group.offsets):
+            if name not in self.groups and not group.pending and (_last_use(group) < oldest or not group.offsets):
                 if group.offsets:
                     self._log_expiry(name, [*group.offsets])
                 self.delete(name)
@@ -417,6 +421,10 @@ class Coordinators:
             raise KafkaError(Code.NOT_COORDINATOR)
         await coordinator.loaded()
         return coordinator
+
+
+def _last_use(group: StoredGroup) -> int:
+    return max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
 
 
 def _limit_times(group: StoredGroup, now_ms: int) -> None:
