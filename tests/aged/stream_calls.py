@@ -217,6 +217,7 @@ NAMESPACE_ROWS = [
     call("collect_staged", lambda ns, *_: ns.collect_staged(), prepare=stage, streams=CLUSTER),
     call("publish_segments", lambda ns, name, _: publish_batch(ns, name, 10**9)),
     call("last_published", lambda ns, *_: ns.last_published("spark"), streams=CLUSTER),
+    call("delete_sink", lambda ns, *_: ns.delete_sink("other"), prepare=stage, streams=CLUSTER),
     call("sinks", lambda ns, *_: every(ns.sinks()), streams=CLUSTER),
 ]
 

@@ -59,6 +59,7 @@ COMMAND_ROWS = [
     command("stream read", "{stream} --from last:3", grows=COMPACTED),
     command("stream tail", "{stream} --from last:1 --count 1", grows=COMPACTED),
     command("stream subscribers", "{stream} --lag", prepare=subscribed),
+    command("stream sinks"),
     command("stream verify", "{stream}", grows=VERIFIES),
     command("stream truncate", "{stream} 2/0/0 --delete", grows=COMPACTED),
     command("stream policy", "{stream}"),

@@ -25,6 +25,9 @@ LISTS_IN_PARTS, CONSUMER_PROTOCOL = 1, 2
 DECISION_RECEIPTS = CONSUMER_PROTOCOL
 """The level from which every client stores receipts for its deletions and other decisions."""
 
+SWEEPING = 2
+"""The level from which maintenance removes records that release 0.5.0 relies on (spec streams §10.10)."""
+
 FORMAT_LEVEL = CONSUMER_PROTOCOL
 """The level of this release's formats."""
 

@@ -18,12 +18,14 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from .guards import Guards
+from .names.paths import KAFKA
 from .operations import Streams
 from .restore_gate import RollForward
 
 if TYPE_CHECKING:  # loaded on first use, so that programs without topics start sooner
     from .topics.access_admin import AclAdmin, UserAdmin
     from .topics.group_admin import GroupAdmin
+    from .topics.sweeping import ListSweeper
     from .topics.topic_admin import TopicAdmin
     from .topics.transactions.admin import TransactionAdmin
 
@@ -44,6 +46,16 @@ class Namespace(Streams):
             from .topics.transactions.admin import finish_unattended
 
             await finish_unattended(self)
+
+    async def _sweep_topics(self, upgraded: bool) -> None:
+        if await self.context.tree.get(f"{self.path}/{KAFKA}") is not None:
+            await self._list_sweeper.sweep(upgraded)
+
+    @cached_property
+    def _list_sweeper(self) -> ListSweeper:
+        from .topics.sweeping import ListSweeper
+
+        return ListSweeper(self)
 
     @cached_property
     def _guards(self) -> Guards:

@@ -42,6 +42,7 @@ from .publishing.collecting import LOST_AFTER, Collected, Collector
 from .publishing.drafts import SegmentDraft
 from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
+from .publishing.removal import delete_sink
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
 from .reading.locks import ReaderLocks
@@ -62,6 +63,7 @@ from .segments.orphans import GRACE_SECONDS
 from .segments.store import SegmentStore
 from .settings import require_columns
 from .stream import Stream, changing_settings, rename_stream
+from .sweeping import sweep
 from .writing.writer import StreamWriter
 
 log = logging.getLogger(__name__)
@@ -379,6 +381,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
     async def maintain(self, *, orphan_grace: float = GRACE_SECONDS) -> Maintained:
         """Recover streams whose writer died, apply retention and compaction, and resolve interrupted segment commits.
 
+        It also removes the records that deleted streams and topics have left in the metadata store.
+
         - `orphan_grace`: the minimum seconds between finding a crashed writer's unused ledger and deleting it in a
           later call. If this time is too short, a live writer can fail with `NotOwnerError`, but no record is lost.
         """
@@ -388,9 +392,13 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
             await self._finish_transactions()
         except BookKeeperError as error:
             log.warning("could not finish Kafka's overdue transactions: %s", error)
+        await sweep(self.context, self._sweep_topics)
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
 
     async def _finish_transactions(self) -> None:
+        """Overridden by `Namespace`, which knows topics."""
+
+    async def _sweep_topics(self, upgraded: bool) -> None:
         """Overridden by `Namespace`, which knows topics."""
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
@@ -431,6 +439,16 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         listing = await self.context.tree.children(f"{self.path}/{SINKS}", fresh=True)
         for name in sorted(map(unquote, listing.names)) if listing is not None else ():
             yield name
+
+    async def delete_sink(self, sink: str, *, lock_timeout: float | None = 30.0) -> None:
+        """Forget a sink whose job will never run again. Its published records stay, and its staging runs are abandoned.
+
+        A batch that the job repeats afterwards is stored twice. An interrupted commit is finished first, with
+        `lock_timeout` and the errors of `publish_segments`. Raises `IncorrectParameterError` for an unknown sink, and
+        `StreamConflictError` if the sink is written meanwhile.
+        """
+        self.context.check_writable()
+        await delete_sink(self.context, sink, lock_timeout)
 
     async def join_staging(self, path: str) -> Staging:
         """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""

@@ -30,10 +30,12 @@ from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
 from .names.paths import DROPPED, GROUP_LOGS, KAFKA
+from .names.retired import is_retired
 from .names.windows import NEWEST
 from .policies.compaction import CompactionPolicy
 from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
+from .publishing.targets import follow_rename
 from .reading.history import History
 from .reading.segment_list import retained
 from .reading.subscriptions import Subscriptions
@@ -98,7 +100,7 @@ class Stream:
 
     async def name_was_used(self) -> bool:
         """Return whether this stream's name may have belonged to an earlier stream that had segments."""
-        return await self.context.tree.get(self.paths.retired) is not None
+        return await is_retired(self.context.tree, self.paths)
 
     async def describe(self) -> StreamLabel:
         """Return what a receipt says of the stream: its identity, its settings and its last completed segment. A
@@ -452,7 +454,8 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
         settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
-        was_used = await context.tree.get(target.retired) is not None
+        was_used = await is_retired(context.tree, target)
+        await follow_rename(context.tree, context.path, source.name, target.name)
         await context.logs.rename(old, new, lock.member, settings)
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
             renamed = await Stream.load(context, new)

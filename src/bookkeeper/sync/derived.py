@@ -93,6 +93,7 @@ class NamespaceCalls(Wrapper):
     give_up_staging = blocking(AsyncNamespace.give_up_staging)
     last_published = blocking(AsyncNamespace.last_published)
     sinks = iterating(AsyncNamespace.sinks)
+    delete_sink = blocking(AsyncNamespace.delete_sink)
     join_staging = blocking(AsyncNamespace.join_staging, via="_open_staging")
     collect_staged = blocking(AsyncNamespace.collect_staged)
     policy = blocking(AsyncNamespace.policy)

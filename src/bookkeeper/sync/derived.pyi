@@ -304,6 +304,9 @@ class NamespaceCalls(Wrapper):
     def sinks(self, *, timeout: float | None = None) -> BlockingIterator[str]:
         """Yield in ascending order the names of the sinks: the identities under which jobs publish segments. `timeout`
         applies to each item."""
+    def delete_sink(self, sink: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
+        """Forget a sink whose job will never run again. Its published records stay, and its staging runs are
+        abandoned."""
     def join_staging(self, path: str, *, timeout: float | None = None) -> Staging:
         """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
     def collect_staged(

@@ -31,6 +31,7 @@ from ...errors import (
 from ...metadata.api import Versioned
 from ...metadata.tree import Check, Create, Delete, EphemeralNode, Node, Operation, RecordTree, Write
 from ...metadata.walking import concurrently
+from .directories import drop_name
 from .naming import is_reserved, stream_name
 from .pages import segment_records
 from .paths import (
@@ -44,6 +45,7 @@ from .paths import (
     parse_max_segment,
     parse_max_txid,
 )
+from .retired import is_retired, shows_retired
 
 MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200
@@ -119,8 +121,8 @@ class Logs:
         """Read a stream's identity, highest segment and txid. Raises `StreamNotFoundError`, `StreamMetadataError`."""
         paths = self.paths(name)
         wanted = (paths.root, paths.segments, paths.max_txid, paths.allocation, paths.version)
-        *nodes, reused, retired, topic = await self._tree.get_fresh(
-            (*wanted, paths.lock, paths.read_lock, paths.reused, paths.retired, paths.topic)
+        *nodes, reused, retired, bitmap, topic = await self._tree.get_fresh(
+            (*wanted, paths.lock, paths.read_lock, paths.reused, paths.retired, paths.retired_names, paths.topic)
         )
         there = [node for node in nodes if node is not None]
         if len(there) < len(nodes):
@@ -135,7 +137,7 @@ class Logs:
             root.write_id,
             version.write_id,
             reused is not None,
-            retired is not None,
+            shows_retired(paths, retired, bitmap),
             None if topic is None else topic.data.decode("latin-1"),
         )
 
@@ -216,19 +218,12 @@ class Logs:
             await self._tree.commit([*await self._removal(paths, lock), *also])
         except (RecordNotEmpty, NoSuchRecord) as error:
             raise LockError(f"stream {paths.name} is in use: {error}") from None
-        await self._drop_name(paths)
+        await drop_name(self._tree, paths)
 
     async def _retire(self, records: LogRecords) -> None:
         """Record that a stream's name was used, so that a later stream of that name can detect stale read positions."""
-        if records.max_segment.value:
+        if records.max_segment.value and not records.retired:
             await self._tree.make(records.paths.retired)
-
-    async def _drop_name(self, paths: LogPaths) -> None:
-        """Delete a stream's top-level metadata node, unless other streams are nested under that node."""
-        try:
-            await self._tree.delete(paths.top)
-        except (RecordNotEmpty, NoSuchRecord):
-            return
 
     async def rename(self, old: str, new: str, lock: EphemeralNode, also: Sequence[Operation] = ()) -> None:
         """Rename a stream, keeping its subscribers. The caller must hold the stream's write lock. `also` lists extra
@@ -246,7 +241,7 @@ class Logs:
         except RecordRefused as error:
             raise LockError(f"stream {source.name} is in use: {error}; repeat the rename") from None
         if not target.top.startswith(f"{source.top}/"):
-            await self._drop_name(source)
+            await drop_name(self._tree, source)
 
     async def _start_rename(
         self, source: LogPaths, target: LogPaths, lock: EphemeralNode, intent: bytes, also: Sequence[Operation]
@@ -257,24 +252,34 @@ class Logs:
         if await self._tree.get(target.root, fresh=True) is not None:
             raise StreamExistsError(f"stream {target.name} already exists")
         above = [path for path in target.records() if not path.startswith(target.root)]
-        missing = [path for path, node in zip(above, await self._tree.get_many(above), strict=True) if node is None]
         records = await self._unused(source, lock)
-        name_reused = any(await self._tree.get_many([source.retired, target.retired]))
+        name_reused = loaded.retired or await is_retired(self._tree, target)
         await self._retire(loaded)
         if name_reused and source.reused not in dict(records):
             await self._tree.make(source.reused)
             records = await self._unused(source, lock)
-        changes: list[Operation] = [*map(Create, missing), await self._end_of_truncation(source, records)]
+        changes: list[Operation] = [await self._end_of_truncation(source, records)]
         whole = [*changes, *_moves(source, target, records), *also]
-        if self._tree.limits.fits(whole):
-            await self._tree.commit(whole)
+        if self._tree.limits.fits([*map(Create, above), *whole]):
+            await self._commit_below(above, whole)
             return True
         skeleton = target.records() | {target.version: intent}
         changes += [Create(path, data) for path, data in skeleton.items() if path not in above]
         head = dict(records)[source.segments]  # rewritten, so that the next change by a former writer fails
         changes += [Check(lock.path), Write(source.segments, head.data, head.version), Write(source.version, intent)]
-        await self._tree.commit(changes)
+        await self._commit_below(above, changes)
         return False
+
+    async def _commit_below(self, directories: Sequence[str], changes: Sequence[Operation]) -> None:
+        """Commit changes together with their missing directories, which other clients may create or remove."""
+        for attempt in range(1, MAX_LISTINGS + 1):
+            nodes = zip(directories, await self._tree.get_many(directories), strict=True)
+            try:
+                await self._tree.commit([*(Create(path) for path, node in nodes if node is None), *changes])
+                return
+            except (NoSuchRecord, RecordExists) as error:
+                if error.path not in directories or attempt == MAX_LISTINGS:
+                    raise
 
     async def _finish_rename(
         self, source: LogPaths, target: LogPaths, lock: EphemeralNode, also: Sequence[Operation]

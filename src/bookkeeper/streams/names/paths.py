@@ -21,7 +21,7 @@ Outside the streams, and unknown to Java:
 
 <namespace>/.retention/<name, percent-encoded>.<life>    how far the stream is to be truncated (`retention.mark`)
 <namespace>/.offload/<name, percent-encoded>.<life>      the index of offloaded segments (`offloaded`)
-<namespace>/.retired/<hash of the name>                  a stream of this name was deleted or renamed (`tags`)
+<namespace>/.retired/<hash of the name>                  a stream of this name was deleted or renamed (`retired`)
 <namespace>/.intents/<ledger id>                         a ledger that is in no segment (`intents`)
 """
 
@@ -49,6 +49,7 @@ LAYOUT_VERSION = b"\xff\xff\xff\xff"
 RENAMING = b"renaming "
 """Followed by the old and the new name: replaces the layout version of both streams during a rename in steps."""
 
+RETIRED = ".retired"
 RETIRED_NAMES = 16_384
 """Bounds the records of retired names. A collision only tags the positions of a stream that does not need it."""
 
@@ -133,8 +134,16 @@ class LogPaths:
         return f"{self.root}/compaction"
 
     @property
+    def name_hash(self) -> int:
+        return zlib.crc32(self.name.encode()) % RETIRED_NAMES
+
+    @property
+    def retired_names(self) -> str:
+        return f"{self.namespace}/{RETIRED}"
+
+    @property
     def retired(self) -> str:
-        return f"{self.namespace}/.retired/{zlib.crc32(self.name.encode()) % RETIRED_NAMES}"
+        return f"{self.retired_names}/{self.name_hash}"
 
     @property
     def subscribers(self) -> str:

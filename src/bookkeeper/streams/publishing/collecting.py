@@ -11,10 +11,12 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import compress
 from urllib.parse import unquote
 
-from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError
+from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError, StreamNotFoundError
 from ...metadata.tree import Delete
+from ...metadata.walking import AT_ONCE, gather_bounded
 from ..context import NamespaceContext
 from ..errors import StagingLostError
 from ..segments.ledgers import marked_with
@@ -46,6 +48,7 @@ class Collector:
     def __init__(self, context: NamespaceContext, lost_after: float = LOST_AFTER) -> None:
         """A job's uncommitted ledgers count as abandoned after `lost_after` seconds without a heartbeat."""
         self._tree = context.tree
+        self._gate = context.gate
         self._namespace = context.path
         self._publisher = Publisher(context)
         self._delete_ledger = context.ledgers.delete
@@ -58,13 +61,25 @@ class Collector:
     async def collect(self, lock_timeout: float | None) -> Collected:
         """Finish every sink's interrupted commit, delete the sinks' unused ledgers, and return what was done. Raises
         `NotOwnerError` if a writer has locked a stream that such a commit must append to."""
-        sinks = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
-        for quoted in () if sinks is None else sinks.names:
-            sink = unquote(quoted)
-            if await self._publisher.finish(sink, lock_timeout):
-                self._finished.append(sink)
+        await self._gate.enter()
+        listing = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
+        sinks = [*map(unquote, listing.names if listing else ())]
+        missing: StreamNotFoundError | None = None
+        for sink in compress(sinks, await gather_bounded(self._has_runs, sinks, AT_ONCE)):
+            try:
+                if await self._publisher.finish(sink, lock_timeout):
+                    self._finished.append(sink)
+            except StreamNotFoundError as error:  # this lasts, so it must not hold up the other sinks
+                missing = error
             await self.collect_sink(sink)
+        if missing is not None:
+            raise missing
         return Collected(self._finished, self._given_up, self._ledgers)
+
+    async def _has_runs(self, sink: str) -> bool:
+        """Return whether a sink needs a visit. An interrupted commit has a run too, which stores its parts."""
+        listing = await self._tree.children(f"{sink_path(self._namespace, sink)}/{STAGING}")
+        return bool(listing and listing.names)
 
     async def collect_sink(self, sink: str) -> None:
         """Delete the unused ledgers and the metadata left by one sink's finished or abandoned writes (staging runs)."""

@@ -2,7 +2,7 @@
 
     <namespace>/.sinks/<sink, percent-encoded>
         {"epoch": 7, "fingerprint": "...", "next": 0, "parts": 0, "query": "...", "run": "...", "staged": "...",
-         "state": "done", "streams": {"a": [3, 5]}, "time": 0, "v": 1}
+         "state": "done", "streams": {"a": [3, 5]}, "targets": ["a"], "time": 0, "v": 1}
 
 The marker is written in the transaction that commits the batch, so a retry can tell whether the commit took place.
 """
@@ -64,9 +64,11 @@ class Marker:
     """The first part that is still to be published."""
     time: int = 0
     """The time of the publish, in milliseconds since 1970."""
+    targets: tuple[str, ...] | None = field(default=None, compare=False)
+    """The streams of all the sink's batches, or directories that contain them. None if they are unknown."""
 
 
-_FORMAT = RecordFormat(Marker, "sink marker", Style.SORTED, StreamMetadataError)
+_FORMAT = RecordFormat(Marker, "sink marker", Style.SORTED, StreamMetadataError, optional=["targets"])
 
 
 class Decision(StrEnum):

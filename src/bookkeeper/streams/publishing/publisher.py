@@ -50,6 +50,10 @@ from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from .staging import MAX_ATTEMPTS, Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
+from .targets import extended
+
+CONFIRMED = "confirmed"
+"""Below a marker: the run of the last publish that has a pinned confirmation."""
 
 SEGMENTS_PER_TRANSACTION = 1000
 """The limit on segments per transaction, even if the store allows more."""
@@ -90,6 +94,7 @@ class _Attempt:
     run: str | None
     supersede: bool
     """Whether to truncate the streams' existing records."""
+    previous: Marker | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +165,7 @@ class Publisher:
                 await self._check_ledgers(drafts)
             async with self._locked(drafts, lock_timeout) as locks:
                 try:
-                    done = await self._publish(_Attempt(drafts, key, version, run, supersede), locks)
+                    done = await self._publish(_Attempt(drafts, key, version, run, supersede, marker), locks)
                 except REFUSALS as error:
                     refused = error
                     continue
@@ -221,18 +226,30 @@ class Publisher:
             await asyncio.gather(*map(check, every[start : start + CHECKED_AT_ONCE]))
 
     async def confirm(self, sink: str, marker: Marker) -> None:
-        """Store a receipt for a publish that another attempt has committed. Call this before acknowledging it."""
+        """Store a receipt for a publish that another attempt has committed. Call this before acknowledging it.
+
+        Only the first one is pinned, because an idle ingest job confirms the same publish at each start.
+        """
+        path, run = f"{sink_path(self._namespace, sink)}/{CONFIRMED}", marker.run.encode()
+        node = await self._tree.get(path)
+        first = node is None or node.data != run
         await self._commit(
             [],
             replace(self._label([], sink), follows=encode_marker(marker).decode()),
             dict.fromkeys(marker.streams, ()),
+            pinned=first,
         )
+        if first and marker.streams and marker.state is State.DONE:
+            with suppress(RecordRefused):
+                await self._tree.commit([Create(path, run) if node is None else Write(path, run)])
 
     def _label(self, streams: list[StreamLabel], sink: str | None = None, marker: Marker | None = None) -> Label:
         text = None if marker is None else encode_marker(marker).decode()
         return Label(Kind.RECEIPT, self._namespace, streams, [], sink, text, self._found.get(sink))
 
-    async def _commit(self, operations: Sequence[Operation], label: Label, drafts: Drafts) -> None:
+    async def _commit(
+        self, operations: Sequence[Operation], label: Label, drafts: Drafts, *, pinned: bool = True
+    ) -> None:
         """Commit a transaction with a receipt, which gets as many replicas as the safest of the streams."""
 
         async def describe(draft: SegmentDraft) -> LedgerLabel:
@@ -242,7 +259,7 @@ class Publisher:
         policies = [*map(policy_of, label.streams)] or [await context.settings(name).policy() for name in drafts]
         label = replace(label, ledgers=await gather_bounded(describe, every, CHECKED_AT_ONCE))
         pin = []
-        if label.sink and (marker := label.marker or label.follows):
+        if pinned and label.sink and (marker := label.marker or label.follows):
             pin = [path := sink_path(self._namespace, label.sink), decode_marker(marker.encode(), path).run]
         if policies:
             policy = max(policies, key=lambda each: context.ledgers_for(each).replication.ack_quorum)
@@ -277,7 +294,7 @@ class Publisher:
         if order.key is not None and order.version is None:
             await self._tree.make(sink_path(self._namespace, order.key.sink))
             return None
-        marker = self._marker(order.key, run, streams, now_ms)
+        marker = self._marker(order, run, streams, now_ms)
         operations += self._closing(order, marker, run)
         if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.fits(operations):
             label = self._label(labels, order.key.sink if order.key else None, marker)
@@ -328,12 +345,13 @@ class Publisher:
         return (None, before, labels) if before else (operations, placed, labels)
 
     def _marker(
-        self, key: PublishKey | None, run: Run | None, streams: Mapping[str, tuple[int, int]], now_ms: int
+        self, order: _Attempt, run: Run | None, streams: Mapping[str, tuple[int, int]], now_ms: int
     ) -> Marker | None:
-        if key is None:
+        if (key := order.key) is None:
             return None
         staged = run.name if run is not None else None
-        return Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
+        marker = Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
+        return replace(marker, targets=extended(order.previous, streams))
 
     def new_run(self) -> str:
         """Return a random id for one attempt to write or commit a batch of segments."""

@@ -107,11 +107,15 @@ async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: s
     """Register and return a staging run: one attempt by a sink to write a batch. `sink` is the sink's metadata path.
     Raises `StreamConflictError` if the run already exists."""
     run = Run(run_path(sink, epoch, name), RunState.OPEN, now_ms, query, 0)
-    await tree.make(parent_of(run.path))
-    try:
-        return replace(run, version=await tree.create(run.path, encode_run(run)))
-    except RecordExists:
-        raise StreamConflictError(f"run {run.path} already exists") from None
+    for _ in range(MAX_ATTEMPTS):
+        await tree.make(parent_of(run.path))
+        try:
+            return replace(run, version=await tree.create(run.path, encode_run(run)))
+        except RecordExists:
+            raise StreamConflictError(f"run {run.path} already exists") from None
+        except NoSuchRecord:
+            continue  # maintenance has removed the unused sink
+    raise StreamConflictError(f"run {run.path} has too many concurrent changes; try again")
 
 
 async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:

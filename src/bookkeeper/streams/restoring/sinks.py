@@ -78,7 +78,8 @@ async def restore_sinks(
             newest[path] = replace(marker, staged=None)  # its tokens are gone
         if newest[path] != stored.get(path):
             await tree.make(path)
-            await tree.write(path, encode_marker(newest[path]))
+            # A receipt's targets lack the names that its streams were given later.
+            await tree.write(path, encode_marker(replace(newest[path], targets=None)))
 
 
 def _supersedes(new: Marker, old: Marker | None, after_backup: bool) -> bool:

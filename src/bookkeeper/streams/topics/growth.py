@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from ...errors import BookKeeperError, StreamMetadataError
@@ -77,6 +78,15 @@ class Growths(OrderedList[_Record]):
 
         if any(ends):
             await self.update(extended)
+
+    async def prune(self, topics: Callable[[], Awaitable[Mapping[str, Topic]]]) -> None:
+        """Delete the growths of deleted topics. A topic is listed before it grows, so `topics` is read second."""
+
+        async def pruned(old: _Record) -> _Record:
+            ids = {each.id for each in (await topics()).values()} if old.growths else set()
+            return _Record([each for each in old.growths if each[0] in ids])
+
+        await self.update(pruned)
 
     async def _end(self, name: str) -> int:
         await (await Stream.load(self._namespace.context, name)).abandoned().wait_until_visible()

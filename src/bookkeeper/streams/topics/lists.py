@@ -15,7 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
 from ...metadata.format_level import LISTS_IN_PARTS, read_format_level
-from ...metadata.tree import Check, Create, Node, Operation, Write
+from ...metadata.tree import Check, Create, Delete, Node, Operation, Write
 from ...record_format import RecordFormat, Style
 from ..operations import Streams
 from .members import FORMATS_LEVEL, old_brokers
@@ -161,6 +161,15 @@ class SharedList(ABC, Generic[T]):
                 return attempt > 0
             await self.store(node, old, self._in_parts(old, old.value))
         raise self._contended()
+
+    async def drop_empty_parts(self) -> None:
+        """Delete the parts of the buckets without rows, unless the list changes meanwhile."""
+        node, old = await self.load()
+        buckets = {bucket: rows for bucket, rows in old.buckets.items() if rows}
+        if len(buckets) < len(old.buckets):
+            parts = {name: old.parts[name] for bucket in buckets for name in self._part_names(bucket)}
+            empty = [Delete(f"{parts_directory(self.path)}/{name}") for name in sorted(old.parts.keys() - parts.keys())]
+            await self.store(node, old, Contents(old.value, encode_head(parts), parts, buckets), empty)
 
     def _contended(self) -> StreamConflictError:
         return StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")

@@ -4,7 +4,8 @@
     <ns>/.kafka/parts/LIST/2f-0       column 0 of the rows in bucket 2f: a JSON record, compressed with zlib
 
 The head replaces the record that held the whole list, in a version that every earlier release refuses. One transaction
-writes the changed parts and the head, so the head alone is watched and compared. Parts are never deleted.
+writes the changed parts and the head, so the head alone is watched and compared. Maintenance deletes empty parts
+in the same way.
 
 The parts are not children of the head, because the backups of release 0.4.0 would omit those.
 """

@@ -232,7 +232,7 @@ class Checkpoint:
         if (epoch, token) != (self.state.epoch, self.state.token):
             cause = "the checkpoint was restored or copied, or another job uses its sink id"
             if epoch < self.state.epoch:
-                cause = "this is another namespace, or its metadata was restored"
+                cause = "the sink or its stream was deleted, this is another namespace, or its metadata was restored"
             raise JobError(
                 f"the checkpoint {self._root} (batches: {self.state.epoch + 1}) does not match the sink "
                 f"{self.state.sink} (batches: {epoch + 1}): {cause}. Nothing was written. Use the matching checkpoint, "
