@@ -85,6 +85,7 @@ CASES = {
         "mixed retention on a well-filled disk (needs root)",
         {"pairs": 1, "peers": _JAVA["peers"], "days": 4},
     ),
+    "leftovers": Case("leftovers", "log sizes and listings after many deletions", {"pairs": 5, "scale": 1.0}),
     "pulsar": Case("compare.pulsar", "a Pulsar broker on both kinds of bookie", _JAVA | {"warm": 120.0}),
     "targets": Case(
         "targets",

@@ -14,7 +14,7 @@ import bookkeeper
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run as run_on_loop
 
-from . import many_ledgers, report, restores
+from . import leftovers, many_ledgers, report, restores
 from .clients import Driver, ledgers_driver
 from .compare import features, latency, throughput
 from .compare.clusters import shared_clusters
@@ -127,6 +127,9 @@ def targets() -> Iterator[Target]:
     yield Target(f"{costs.TAKEOVER}: metadata calls", _ours(costs.TAKEOVER, "metadata calls"), 20)
     yield Target(f"{costs.TAKEOVER}: CPU time, against the baseline", _quotient(costs.TAKEOVER, "CPU ms"), 0.5)
     yield Target(f"{costs.BACKLOG}: CPU time, against the baseline", _quotient(costs.BACKLOG, "servers' CPU µs"), 0.65)
+    for row in map(leftovers.logs_row, leftovers.LASTING_PERCENT):
+        yield Target(f"{row}, {leftovers.OF_BOUND}", _ours(row, leftovers.OF_BOUND), 1)
+    yield Target(leftovers.LISTING, _quotient(leftovers.LISTING, "CPU ms"), 1.5)
     for row, (_, bound) in ADDS.items():
         values = _quotient(row, "bookies' CPU µs", inverse=True)
         yield Target(f"{row}: adds per CPU second of the bookies, against Java's", values, bound, at_least=True)
@@ -157,4 +160,5 @@ PARTS = {
     **{f"{size} ledgers on {store}": partial(many_ledgers.measure, store, size) for store in STORES for size in SIZES},
     **{f"adds: {row}": partial(adds, row) for row in ADDS},
     **latency.PARTS,
+    **leftovers.PARTS,
 }

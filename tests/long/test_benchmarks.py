@@ -24,6 +24,7 @@ ARGUMENTS = {
     "repair": "--pairs 1 --ledgers 20 --only '4 KB'",
     "life": "--pairs 1 --scale 0.02 --only '1 KB'",
     "steady": "--days 1 --only half",
+    "leftovers": "--pairs 1 --scale 0.01",
     "pulsar": JAVA,
     "targets": f"{JAVA} {BASELINE} --scale 0.002",
     "cpu": f"{SHORT} {BASELINE} --only '100 B, 100'",
