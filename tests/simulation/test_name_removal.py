@@ -90,7 +90,7 @@ async def search(s, seed, races):
     for task in [*tasks, *[s.begin(machine, maintain(spaces[machine])) for machine in "mn"]]:
         await s.wait(task)
     await s.on("m", spaces["m"].maintain())
-    left = {each for each in await s.on("m", paths(spaces["m"])) if "/.kafka" not in each}
+    left = {each for each in await s.on("m", paths(spaces["m"])) if "/.kafka" not in each and "/.receipts" not in each}
     assert left == {"/ns", "/ns/.config", "/ns/.config/streams", "/ns/.retention"}
 
 

@@ -45,6 +45,7 @@ from .publishing.publisher import Published, Publisher
 from .publishing.removal import delete_sink
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
+from .publishing.targets import follow_rename
 from .reading.locks import ReaderLocks
 from .reading.queries import count_records, last_record
 from .reading.reader import EARLIEST, Record, StreamReader, TxId, first_record
@@ -218,7 +219,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         if not ignore_topic:
             await self._guards.check_removal(old)
             await self._guards.check_name(new)
-        await rename_stream(self.context, old, new, lock_timeout)
+        await rename_stream(self.context, old, new, lock_timeout, follow_rename)
 
     async def info(self, name: str) -> StreamInfo:
         """Return a stream's metadata. Raises `StreamNotFoundError`."""

@@ -35,7 +35,6 @@ from .names.windows import NEWEST
 from .policies.compaction import CompactionPolicy
 from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
-from .publishing.targets import follow_rename
 from .reading.history import History
 from .reading.segment_list import retained
 from .reading.subscriptions import Subscriptions
@@ -60,6 +59,9 @@ NEVER_MS = -(1 << 62)
 
 Confirm = Callable[[], Awaitable[None]]
 """Checks that the caller may take a stream over, and raises otherwise. It runs concurrently with reads."""
+
+BeforeRename = Callable[[NamespaceContext, str, str], Awaitable[None]]
+"""Updates the records of higher layers that name a stream. It gets both names, and runs under the stream's lock."""
 
 
 class Stream:
@@ -427,7 +429,9 @@ async def changing_settings(context: NamespaceContext, stream: Stream | None) ->
         yield
 
 
-async def rename_stream(context: NamespaceContext, old: str, new: str, lock_timeout: float | None) -> None:
+async def rename_stream(
+    context: NamespaceContext, old: str, new: str, lock_timeout: float | None, prepare: BeforeRename
+) -> None:
     """Rename a stream under its write lock. Not a `Stream` method, because a half-renamed stream cannot be loaded."""
     context.check_writable()
     await context.gate.enter()
@@ -455,7 +459,7 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
             )
         settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
         was_used = await is_retired(context.tree, target)
-        await follow_rename(context.tree, context.path, source.name, target.name)
+        await prepare(context, source.name, target.name)
         await context.logs.rename(old, new, lock.member, settings)
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
             renamed = await Stream.load(context, new)

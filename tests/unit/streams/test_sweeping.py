@@ -73,7 +73,7 @@ async def test_a_deleted_topic_leaves_the_keys_that_it_found(upgraded):
         await ns.topics.delete(name)
         for _ in range(2):
             await ns.maintain()
-        found.append(await paths(ns))
+        found.append({each for each in await paths(ns) if "/.receipts/" not in each})  # those expire after a day
     assert found[0] == found[1] == found[2]
 
 

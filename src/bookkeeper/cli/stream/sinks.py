@@ -7,12 +7,14 @@ from typing import Annotated
 import typer
 
 from ... import Namespace
-from ...metadata.walking import AT_ONCE, gather_bounded
+from ...metadata.walking import gather_bounded
 from ...runtime import Runtime
 from ...streams.publishing.marker import Marker
 from ..options import ForceOption, JsonOption
 from ..output import confirm, date_text, print_json, print_notice, print_table
 from .common import NamespaceOptions
+
+READ_AT_ONCE = 100
 
 
 def sinks(
@@ -33,7 +35,7 @@ def sinks(
             await namespace.delete_sink(delete)
             print_notice(f"sink {delete} is deleted")
         names = [name async for name in namespace.sinks()]
-        markers = await gather_bounded(namespace.last_published, names, AT_ONCE)
+        markers = await gather_bounded(namespace.last_published, names, READ_AT_ONCE)
         return {name: marker for name, marker in zip(names, markers, strict=True) if marker is not None}
 
     found = at.run(work)

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
 from ...metadata.tree import Node, RecordTree
+from ..context import NamespaceContext
 from .marker import Marker, decode_marker, encode_marker
 from .staging import MAX_ATTEMPTS, SINKS, sink_path
 
@@ -45,8 +46,9 @@ async def sink_records(tree: RecordTree, namespace: str) -> dict[str, Node]:
     return {unquote(name): node for name, node in zip(names, nodes, strict=True) if node is not None}
 
 
-async def follow_rename(tree: RecordTree, namespace: str, old: str, new: str) -> None:
+async def follow_rename(context: NamespaceContext, old: str, new: str) -> None:
     """Add a stream's new name to its sinks' targets. Call this before the rename, while holding the stream's lock."""
+    tree, namespace = context.tree, context.path
 
     async def update(path: str, node: Node | None) -> None:
         for _ in range(MAX_ATTEMPTS):

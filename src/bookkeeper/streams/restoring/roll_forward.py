@@ -44,6 +44,7 @@ from ..formats.label import Action, Kind, Label
 from ..names.lock import LogLock
 from ..names.namespaces import CLUSTER, NamespaceSettings, bind, resolve
 from ..operations import Streams
+from ..publishing.targets import follow_rename
 from ..retention.policies import StreamPolicy
 from ..segments import receipts
 from ..segments.ledgers import MARK, is_marked
@@ -374,7 +375,7 @@ class _Attempt:
             log.warning("stream %s was deleted after the backup, so it is restored without its offloaded files", old)
             await context.offloads(old).clear()
         try:
-            await rename_stream(context, old, new, LOCK_SECONDS)
+            await rename_stream(context, old, new, LOCK_SECONDS, follow_rename)
         except _LASTING as error:  # `Chain` then refuses to mix it with its successor
             log.warning("cannot rename stream %s to %s: %s", old, new, error)
 
