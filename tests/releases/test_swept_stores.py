@@ -87,6 +87,7 @@ async def set_level_of_release(driver):
     await raise_format_level(driver.tree, await cluster_directory(driver), LISTS_IN_PARTS)
 
 
+@pytest.mark.long
 async def test_the_release_reads_swept_metadata_and_creates_names_during_maintenance(released, tmp_path):
     driver = open_driver(uri := f"sqlite://{tmp_path}/store.db", RealRuntime(), bookkeeper.ClientConfiguration())
     await driver.open(create=True)
