@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import NoReturn
@@ -42,12 +42,18 @@ Connect = Callable[[], AbstractAsyncContextManager[MetadataDriver]]
 
 
 class NodeCertificates:
-    """Issues and renews the certificate of the machine at `address`. `load` reads the CA from its join file."""
+    """Issues and renews the certificate of the machine at `address`, which also advertises `names`.
 
-    def __init__(self, runtime: Runtime, path: Path, address: str, load: Callable[[], ClusterCa]) -> None:
+    `load` reads the CA from its join file.
+    """
+
+    def __init__(
+        self, runtime: Runtime, path: Path, address: str, load: Callable[[], ClusterCa], names: Sequence[str] = ()
+    ) -> None:
         self.path = path
         self._runtime = runtime
         self._address = address
+        self._names = names
         self._load = load
         self._files = TlsFiles.in_directory(path)
         self._ca: ClusterCa | None = None
@@ -77,9 +83,10 @@ class NodeCertificates:
         self._exclusive &= not predecessors
         _update(self._files.ca, as_pem([ca.certificate, *predecessors]))
         remaining = self._remaining_seconds(identity, ca)
+        has_names = identity is not None and all(names_host(identity.certificates[0], each) for each in self._names)
         try:
-            if identity is None or remaining < RENEWAL_SECONDS:
-                identity = ca.issue_node(self._address)
+            if identity is None or remaining < RENEWAL_SECONDS or not has_names:
+                identity = ca.issue_node(self._address, names=self._names)
                 _update(self._files.key, identity.key + identity.chain)
                 log.info("issued a certificate from CA %s, valid until %s", ca.fingerprint, identity.expires.date())
             _update(self._files.certificate, identity.chain)

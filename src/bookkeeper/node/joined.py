@@ -32,7 +32,7 @@ from .join_file import JoinFile, loopback_address
 from .members import Members
 from .plan import NodeOptions, Plan
 from .running import NodeSupervisor, run_node
-from .secure_defaults import secure_settings
+from .secure_defaults import advertised_names, secure_settings
 from .status import Member
 
 log = logging.getLogger(__name__)
@@ -57,13 +57,14 @@ class JoinedNode:
         if (options.settings.get("advertisedAddress") or join.host) != join.host:
             raise ConfigurationError(f"{path} is for {join.host}: remove --address, or use this machine's join file")
         storage = MemberStorage(runtime.files, directory, join)
+        settings = secure_settings(directory.path / "certs", join.host, options.settings, broker=options.broker)
+        names = advertised_names(settings, runtime.hostname()) if options.broker else []
         self.certificates = NodeCertificates(
-            runtime, directory.path / "certs", join.host, lambda: JoinFile.read(path).authority()
+            runtime, directory.path / "certs", join.host, lambda: JoinFile.read(path).authority(), names
         )
         self.member = LocalMember(runtime, join, storage, self.certificates.etcd_flags(), options)
         self.member.keep_reserve()  # on a full disk, this makes room for a new certificate
         self.certificates.refresh()
-        settings = secure_settings(self.certificates.path, join.host, options.settings, broker=options.broker)
         settings |= {"metadataServiceUri": join.uri_of(storage.record.hosts), "advertisedAddress": join.host}
         if loopback_address(join.host):
             settings.setdefault("allowLoopback", "true")

@@ -12,6 +12,7 @@ from ..types import is_loopback
 
 LISTENERS = "SASL_SSL://:9092"
 
+_LISTENER = re.compile(r"([^\s,]+)://([^\s,]*):[0-9]+")
 _ON_ALL_INTERFACES = re.compile(r"(?<=://)(0\.0\.0\.0|\[::\]|)(?=:[0-9])")
 
 
@@ -39,3 +40,15 @@ def secure_settings(certificates: Path, address: str, given: Mapping[str, str], 
                 "from --status-address"
             )
     return defaults | given
+
+
+def advertised_names(settings: Mapping[str, str], hostname: str) -> list[str]:
+    """Return the hosts that a broker with these settings gives to its clients. Raises `ConfigurationError`."""
+    bound, advertised = (
+        {name.upper(): host.strip("[]") for name, host in _LISTENER.findall(settings.get(key, ""))}
+        for key in ("broker.listeners", "broker.advertised.listeners")
+    )
+    names = [hostname if host in ("", "0.0.0.0", "::") else host for host in (bound | advertised).values()]
+    if foreign := [name for name in names if not name.isascii()]:
+        raise ConfigurationError(f"a certificate cannot name the listener {foreign[0]}: write it in its xn-- form")
+    return [*dict.fromkeys(names)]

@@ -8,7 +8,7 @@ Nothing leads the other way: a process that trusts only the new CA refuses all t
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -96,9 +96,9 @@ class ClusterCa:
         """Return whether this CA is a direct successor of the CA with that certificate."""
         return self.has_predecessor and is_signed_by(self._bridges[0], other)
 
-    def issue_node(self, address: str, days: float = NODE_DAYS) -> Identity:
-        """Issue a certificate for all servers and clients of the machine at `address`."""
-        hosts = list(dict.fromkeys([address.strip("[]"), *LOOPBACK]))
+    def issue_node(self, address: str, days: float = NODE_DAYS, names: Iterable[str] = ()) -> Identity:
+        """Issue a certificate for all servers and clients of the machine at `address`, which has further `names`."""
+        hosts = list(dict.fromkeys([address.strip("[]"), *names, *LOOPBACK]))
         leaf = issue(self._identity, NODE_NAME, hosts=hosts, role="node", days=days)
         return Identity(leaf.private_key, [*leaf.certificates, *self._bridges])
 

@@ -14,7 +14,7 @@ from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.ca_status import CaStatus, read_ca_statuses, request_exclusive
 from bookkeeper.node import certificates
 from bookkeeper.node.certificates import NodeCertificates
-from bookkeeper.node.secure_defaults import secure_settings
+from bookkeeper.node.secure_defaults import advertised_names, secure_settings
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.security.cluster_ca import ClusterCa
 from bookkeeper.security.secret_files import require_private, write_secret
@@ -24,10 +24,10 @@ from bookkeeper.web.security import secured_server
 
 
 class Machine:
-    def __init__(self, path, ca, address="host1"):
+    def __init__(self, path, ca, address="host1", names=()):
         self.path, self.ca = path, ca
         self.settings = {"certsDir": str(path)}
-        self.certificates = NodeCertificates(RealRuntime(), path, address, lambda: self.ca)
+        self.certificates = NodeCertificates(RealRuntime(), path, address, lambda: self.ca, names)
         self.certificates.refresh()
 
     def carry(self, ca):
@@ -80,6 +80,17 @@ def test_files_are_private_and_lack_the_key_of_the_ca(machine, ca):
 def test_a_restart_keeps_a_fresh_certificate_unless_the_address_changed(machine, ca):
     assert machine.files() == Machine(machine.path, ca).files()
     assert Machine(machine.path, ca, "fd00::2").serves(machine.settings, "fd00::2")
+
+
+def test_the_certificate_covers_every_advertised_name(machine, ca):
+    given = {
+        "broker.listeners": "A://:1, B://:2,C://inner:3,D://0.0.0.0:4",
+        "broker.advertised.listeners": "a://kafka.example.test:1,B://[fd00::7]:2",
+    }
+    names = advertised_names(secure_settings(machine.path, "host1", given, broker=True), "own")
+    assert names == ["kafka.example.test", "fd00::7", "inner", "own"]
+    restarted = Machine(machine.path, ca, names=names)
+    assert all(restarted.serves(machine.settings, name) for name in ["host1", *names])
 
 
 @pytest.mark.parametrize("days", [59, -400])

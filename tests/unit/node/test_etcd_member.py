@@ -88,6 +88,7 @@ def test_only_supported_changes_of_version_are_accepted(cluster, last_run, insta
 
 def test_a_missing_or_old_etcd_is_refused_and_its_variables_are_dropped(tmp_path):
     environ = {"PATH": str(tmp_path), "ETCD_FORCE_NEW_CLUSTER": "true"}
+    environ |= dict.fromkeys(["https_proxy", "HTTPS_PROXY", "http_proxy", "ALL_PROXY"], "http://127.0.0.1:1")
     with pytest.raises(ConfigurationError, match="apt-get install etcd-server"):
         Program.find(environ)
     (script := tmp_path / "etcd").write_text("#!/bin/sh\necho etcd Version: $V\n")

@@ -24,6 +24,9 @@ NEEDED_BEFORE: Mapping[Version, Version] = {(3, 6): (3, 5, 26)}
 INSTALL = "install it, on Debian with `apt-get install etcd-server && systemctl disable --now etcd`"
 VERSION_SECONDS = 60
 
+_WITHHELD = re.compile(r"ETCD_(?!UNSUPPORTED_ARCH).*|NOTIFY_.*|(?i:.*_proxy)")
+"""The variables that could open other ports, force a new cluster, or send the peers' connections to a proxy."""
+
 
 def dotted(version: Version) -> str:
     return ".".join(map(str, version))
@@ -42,8 +45,7 @@ class Program:
         """Return the etcd on `PATH`. Blocks, and raises `ConfigurationError`."""
         if (path := shutil.which("etcd", path=environ.get("PATH"))) is None:
             raise ConfigurationError(f"etcd is not on PATH: {INSTALL}")
-        # etcd's variables could open other ports or force a new cluster.
-        clean = {k: v for k, v in environ.items() if not k.startswith(("ETCD_", "NOTIFY_")) or k.endswith("_ARCH")}
+        clean = {name: value for name, value in environ.items() if not _WITHHELD.fullmatch(name)}
         try:
             done = subprocess.run(
                 [path, "--version"], env=clean, capture_output=True, timeout=VERSION_SECONDS, check=False
