@@ -18,6 +18,14 @@ groups:
           summary: "{{ $labels.process }} of {{ $labels.instance }} is not running"
           description: "The node's log gives the cause."
 
+      - alert: BookKeeperEtcdVoterMissing
+        expr: max by (job) (etcd_serving_voters) < 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Serving voters of etcd: {{ $value }} of 3"
+          description: "Stop no other machine. `bookkeeper cluster status` shows which voter is missing, and why."
+
       - alert: BookKeeperBookieDown
         expr: max by (job) (cluster_bookies{state="down"}) > 0
         for: 1m

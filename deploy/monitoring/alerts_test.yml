@@ -527,3 +527,17 @@ tests:
             exp_annotations:
               summary: "Bookie b2:3181 is too slow for its writers, so copies are missing"
               description: "Check its network link and journal disk, and stop no other bookie. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: etcd_serving_voters{job="bookkeeper",instance="b1",process="node"}
+        values: 3+0x14 2+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperEtcdVoterMissing, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperEtcdVoterMissing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "Serving voters of etcd: 2 of 3"
+              description: "Stop no other machine. `bookkeeper cluster status` shows which voter is missing, and why."

@@ -29,7 +29,11 @@ FORMAT = {"ext4": ("-E", "lazy_itable_init=0,lazy_journal_init=1"), "xfs": ()}
 MOUNT_OPTIONS = {"ext4": "loop", "xfs": "loop,nouuid"}
 ENVIRONMENT = {
     "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin",
-    **{name: os.environ[name] for name in ("BOOKKEEPER_COMPILED", "LD_LIBRARY_PATH") if name in os.environ},
+    **{
+        name: os.environ[name]
+        for name in ("BOOKKEEPER_COMPILED", "LD_LIBRARY_PATH", "PYTHONPATH")
+        if name in os.environ
+    },
 }
 CLONE_FS = 0x200
 WITH_TEST = "setpriv", "--pdeathsig", "KILL"

@@ -13,7 +13,7 @@ from tests.support.etcd import Etcd
 from tests.support.joined import COMMAND, joined_cluster
 from tests.support.programs import unavailable
 
-from .test_joined_nodes import append, healthy, read, refusal, resume_gc
+from .test_joined_nodes import append, healthy, read, resume_gc
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -103,7 +103,10 @@ async def test_the_etcd_of_conda_forge_forms_a_cluster_and_replaces_debians(tmp_
             for machine in cluster.machines if following else ():
                 await machine.stop()
                 if newer[1] > older[1] + 1:
-                    assert "cannot skip a minor release" in await refusal(machine, PATH=following)
+                    machine.start(PATH=following)
+                    await machine.logs("cannot skip a minor release")
+                    await machine.ready()
+                    await machine.stop()
                     machine.start()
                 else:
                     machine.start(PATH=following)

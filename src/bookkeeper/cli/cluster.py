@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-app = Commands("Create a secure cluster that runs its own etcd, and add, retire and recover its machines.")
+app = Commands("Create a secure cluster that runs its own etcd, and add, move, retire and recover its machines.")
 
 DEFAULT_DIRECTORY = Path("/var/lib/bookkeeper")
 
@@ -82,7 +82,8 @@ def status_command(join: JoinOption, as_json: JsonOption = False) -> None:
     if as_json:
         print_json([*map(asdict, rows)])
     else:
-        print_table(None, ("machine", "state", "node", "role", "etcd"), map(astuple, rows))
+        columns = ["machine", "state", "node", "role", "etcd"] + ["address"] * any(r.address != r.host for r in rows)
+        print_table(None, columns, (astuple(row)[: len(columns)] for row in rows))
 
 
 @app.command("invite")
@@ -97,6 +98,35 @@ def invite_command(host: HostArgument, join: JoinOption, out: OutOption = Path()
         return path
 
     print_line(f"wrote {_administer(own, work)}: move it to {name}, and start the node there with --join")
+
+
+@app.command("move")
+def move_command(
+    pairs: Annotated[
+        list[str], typer.Argument(metavar="HOST=ADDRESS...", help="A machine, and its new host name or IPv4 address.")
+    ],
+    join: JoinOption,
+    directory: DirOption = DEFAULT_DIRECTORY,
+    force: Annotated[
+        bool, typer.Option("--force", help="While etcd is down, move without `metadata upgrade`. This excludes 0.5.0.")
+    ] = False,
+) -> None:
+    """Write new addresses into this machine's join file. The machines keep their names and their data.
+
+    Stop the nodes that move, run the same command on each of their machines, and start them again.
+    """
+    if any(each.count("=") != 1 for each in pairs):
+        fail("expected HOST=ADDRESS, such as 10.0.0.3=10.1.0.3", EXIT_USAGE)
+    moves = {_host(host): _host(address) for host, address in (each.split("=") for each in pairs)}
+    if len(moves) < len(pairs):
+        fail("a machine is named twice", EXIT_USAGE)
+    _check_reachable([read_join(join).host, *moves.values()])
+    from ..node.moving import move
+
+    moved = execute(lambda runtime: move(runtime, join, directory, moves, force=force))
+    print_line(f"updated {join}: start this machine's node, which will serve at {moved.address}")
+    print_line(f"Native profiles stay valid. Update their addresses to: metadataServiceUri={moved.uri}")
+    print_line("In Kafka profiles, update bootstrap.servers.")
 
 
 @app.command("refill")

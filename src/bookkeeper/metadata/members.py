@@ -22,6 +22,8 @@ class Members:
     """The peer URLs without TLS, if this client uses TLS."""
     expiries: dict[str, int] = field(default_factory=dict)
     """When the certificate that each address presents expires, in ms since 1970."""
+    unfit: dict[str, str] = field(default_factory=dict)
+    """The reason of each running node that cannot run etcd, by machine."""
 
 
 @runtime_checkable

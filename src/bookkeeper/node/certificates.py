@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+import shutil
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import NoReturn
 
@@ -70,6 +72,22 @@ class NodeCertificates:
     def refresh(self) -> None:
         """Read the join file, and update the directory. Blocks, and raises `ConfigurationError` or `OSError`."""
         self._apply(self._load())
+
+    @contextmanager
+    def provisional(self, make_room: Callable[[], None]) -> Iterator[Path]:
+        """Yield a refreshed copy of the directory, which itself should not change yet. Raises like `refresh`."""
+        with ExitStack() as stack:
+            try:
+                path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bookkeeper-")))
+                if self.path.exists():
+                    shutil.copytree(self.path, path, dirs_exist_ok=True)
+                NodeCertificates(self._runtime, path, self._address, self._load, self._names).refresh()
+            except OSError:  # a full or read-only temporary directory must not prevent a start
+                path = self.path
+                if self._remaining_seconds(self._identity(), self._load()) <= 0:
+                    make_room()
+                    self.refresh()
+            yield path
 
     def _apply(self, ca: ClusterCa) -> None:
         trusted, identity = self._trusted(), self._identity()

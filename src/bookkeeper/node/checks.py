@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from contextlib import closing
 
 from ..administration.admin import connect_admin
 from ..administration.bookies import BookieState
@@ -17,6 +18,8 @@ from ..metadata.records.store import CredentialsRefused
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie
+from .identity.calls import Callee
+from .identity.verdict import Reach
 from .plan import Plan, host_in, nearest_directory
 
 log = logging.getLogger(__name__)
@@ -39,18 +42,20 @@ def refill_advice(plan: Plan) -> str:
 
 
 async def check_address(runtime: Runtime, plan: Plan) -> str:
-    """Return the address that the bookies publish."""
+    """Return the host in the bookies' ids, which is their address unless the machine has moved."""
     try:
         host = (await identify(runtime, plan.config)).host
     except ConfigurationError as error:
         cause = str(error).rpartition(": set ")[0] or str(error)
         kind = StartError if plan.has_data else ConfigurationError  # the network may not be up yet
         if plan.options.is_joined:
-            raise kind(f"{cause}: make {plan.address} resolve to this machine's network address") from None
+            address = plan.config.advertisedAddress
+            raise kind(f"{cause}: make {address} resolve to this machine's network address") from None
         raise kind(
             f"{cause}: pass --address with the name or IP address by which other machines reach this one, or "
             "--set allowLoopback=true to practise on one machine"
         ) from None
+    host = plan.options.machine or host
     if plan.cookies and host not in map(host_in, plan.cookies):
         former = host_in(plan.cookies[0])
         remedy = f"use a join file for {former}" if plan.options.is_joined else f"pass --address {former}"
@@ -58,6 +63,16 @@ async def check_address(runtime: Runtime, plan: Plan) -> str:
             f"the data in {plan.directory.path} belongs to bookies at {former}, not at {host}: {remedy}"
         )
     return host
+
+
+async def check_is_no_copy(runtime: Runtime, plan: Plan, address: str) -> None:
+    """Refuse an address at which another machine serves. A node with a join file has a full proof instead."""
+    with closing(Callee(runtime, address.strip("[]"), plan.config.bookiePort)) as callee:
+        if await callee.reach() is Reach.OTHER:
+            raise StartError(
+                f"{address}:{callee.port} leads to another machine: correct DNS or --address. If this machine is a "
+                f"copy of that one, empty {plan.directory.path}"
+            )
 
 
 def check_disks(runtime: Runtime, plan: Plan) -> None:

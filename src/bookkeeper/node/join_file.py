@@ -6,7 +6,7 @@ import importlib.util
 import ipaddress
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ..errors import ConfigurationError
@@ -14,6 +14,7 @@ from ..record_format import RecordFormat, Style
 from ..security.cluster_ca import ClusterCa
 from ..security.secret_files import read_bytes, require_private, write_secret
 from ..version import install_hint
+from .addresses import Address, Addresses, address_of, merged
 
 URI_HOSTS = 5
 """The most machines in a URI. A client must find a voter among them within one timeout."""
@@ -23,7 +24,7 @@ _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 @dataclass(frozen=True)
 class JoinFile:
-    """One machine's address, its cluster's addresses, and the cluster's CA with its key."""
+    """One machine's name, its cluster's machines, and the cluster's CA with its key."""
 
     cluster: str
     """An id that outlasts a recovery and a replacement of the CA."""
@@ -33,6 +34,8 @@ class JoinFile:
     etcd_port: int
     """The port for etcd's clients on every machine. Its peers use the next one."""
     ca: str = field(repr=False)
+    addresses: dict[str, Address] | None = None
+    """The machines that have moved. Release 0.5.0 refuses a file with this field."""
 
     @staticmethod
     def read(path: Path) -> JoinFile:
@@ -52,14 +55,26 @@ class JoinFile:
         return ClusterCa.decode(self.ca, "the join file")
 
     @property
+    def address(self) -> str:
+        return self.address_of(self.host)
+
+    def address_of(self, host: str) -> str:
+        return address_of(host, self.addresses)
+
+    def knowing(self, addresses: Addresses | None) -> JoinFile:
+        """Return a copy that also has these addresses, unless its own are newer."""
+        return replace(self, addresses=merged(self.addresses, addresses))
+
+    @property
     def uri(self) -> str:
         return self.uri_of(self.hosts)
 
     def uri_of(self, hosts: Iterable[str]) -> str:
-        return f"etcd://{';'.join(f'{host}:{self.etcd_port}' for host in [*hosts][:URI_HOSTS])}/ledgers"
+        members = [f"{self.address_of(host)}:{self.etcd_port}" for host in hosts]
+        return f"etcd://{';'.join(members[:URI_HOSTS])}/ledgers"
 
-    def peer_url(self, host: str) -> str:
-        return f"https://{host}:{self.etcd_port + 1}"
+    def peer_url(self, address: str) -> str:
+        return f"https://{address}:{self.etcd_port + 1}"
 
     def path_in(self, directory: Path) -> Path:
         """Return this file's path in a directory. Raises `ConfigurationError` if that would replace another secret."""
@@ -76,6 +91,7 @@ FORMAT = RecordFormat(
     "join file",
     Style.CHECKSUMMED,
     ConfigurationError,
+    optional=["addresses"],
     closed=True,
     remedy="copy the file from `bookkeeper cluster create` or `invite` unchanged",
 )

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,75 +14,118 @@ from typing import NoReturn
 
 from ..bookie.bookie import ExitCode
 from ..config import ServerConfiguration
-from ..errors import ConfigurationError, MetadataError
+from ..errors import BookKeeperError, ConfigurationError, MetadataError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
-from ..processes.supervisor import write_line
+from ..processes.supervisor import Child, on_stop_signal, write_line
 from ..runtime import Runtime, TaskScope
 from . import checks, defaults
+from .addresses import aliases
 from .certificates import NodeCertificates
 from .directory import NodeDirectory
 from .etcd.keeper import Keeper
 from .etcd.member import LocalMember
 from .etcd.membership import may_pause
+from .etcd.program import VERSION_SECONDS
 from .etcd.registry import ACTIVE, REFILLING, RETIRED, RETIRING, STATES, Registry, View
 from .etcd.space import SpaceKeeper
 from .etcd.storage import MemberStorage
 from .join_file import JoinFile, loopback_address
 from .members import Members
+from .moving import MOVE_LEVEL, format_level
 from .plan import NodeOptions, Plan
+from .proof import Caller, Proof, check_not_moved, instance_of
 from .running import NodeSupervisor, run_node
 from .secure_defaults import advertised_names, secure_settings
-from .status import Member
+from .status import Member, Status
 
 log = logging.getLogger(__name__)
 
 RESTART_SECONDS = 600.0
 """How long a restart may keep the turn."""
 
+LEVEL_SECONDS = 30.0
+"""The interval of checks for `metadata upgrade`."""
+
 STATE_SETTINGS = {RETIRING: {"forceReadOnlyBookie": "true"}, REFILLING: defaults.REFILL}
 
 
 class JoinedNode:
-    """Reads a join file, and prepares the node's certificates and options. Raises `ConfigurationError`, `OSError`."""
+    """Reads a join file, and prepares the node's options without writing. Raises `ConfigurationError`, `OSError`."""
 
     def __init__(self, runtime: Runtime, directory: NodeDirectory, path: Path, options: NodeOptions) -> None:
         self._runtime = runtime
-        join = self.join = JoinFile.read(path)
+        join = JoinFile.read(path)
         if options.init or options.settings.get("metadataServiceUri") or options.settings.get("zkServers"):
             raise ConfigurationError(
                 "--join names the cluster: remove --init, --uri, metadataServiceUri and zkServers, also from the file "
                 "that --conf or BOOKIE_CONF names"
             )
-        if (options.settings.get("advertisedAddress") or join.host) != join.host:
-            raise ConfigurationError(f"{path} is for {join.host}: remove --address, or use this machine's join file")
         storage = MemberStorage(runtime.files, directory, join)
-        settings = secure_settings(directory.path / "certs", join.host, options.settings, broker=options.broker)
-        names = advertised_names(settings, runtime.hostname()) if options.broker else []
+        join = self.join = join.knowing(storage.record.addresses)
+        if (options.settings.get("advertisedAddress") or join.address) != join.address:
+            raise ConfigurationError(
+                f"{path} is for {join.address}: remove --address, or use this machine's join file. To change its "
+                "address, run `bookkeeper cluster move`"
+            )
+        settings = secure_settings(directory.path / "certs", join.address, options.settings, broker=options.broker)
+        names = aliases(join.host, storage.record.addresses)
+        names += advertised_names(settings, runtime.hostname()) if options.broker else []
         self.certificates = NodeCertificates(
-            runtime, directory.path / "certs", join.host, lambda: JoinFile.read(path).authority(), names
+            runtime, directory.path / "certs", join.address, lambda: JoinFile.read(path).authority(), names
         )
         self.member = LocalMember(runtime, join, storage, self.certificates.etcd_flags(), options)
-        self.member.keep_reserve()  # on a full disk, this makes room for a new certificate
-        self.certificates.refresh()
-        settings |= {"metadataServiceUri": join.uri_of(storage.record.hosts), "advertisedAddress": join.host}
-        if loopback_address(join.host):
+        settings |= {"metadataServiceUri": join.uri_of(storage.record.hosts), "advertisedAddress": join.address}
+        if loopback_address(join.address):
             settings.setdefault("allowLoopback", "true")
-        self.options = replace(options, settings=settings, is_joined=True)
+        machine = join.host if join.host != join.address else None
+        self.options = replace(options, settings=settings, is_joined=True, machine=machine)
 
     async def run(self, plan: Plan) -> int:
         """Like `run_node`."""
-        await self.member.find_program()
-        if not plan.has_data:  # otherwise the etcd of a killed node may still be stopping
+        if not plan.has_data:  # a node with data serves without its member
+            await self.member.find_program(VERSION_SECONDS)
             self.member.check_ports()
-        return await run_node(self._runtime, plan, partial(_JoinedSupervisor, self))
+        stopping, storage = asyncio.Event(), self.member.storage
+        on_stop_signal(stopping.set)
+        if (surroundings := await self._prove(plan, stopping)) is None:
+            return 0
+        storage.create()
+        storage.record = replace(storage.record, surroundings=surroundings)  # the keeper saves it
+        self.member.keep_reserve()  # on a full disk, this makes room for a new certificate
+        self.certificates.refresh()
+        return await run_node(self._runtime, plan, partial(_JoinedSupervisor, self, stopping))
+
+    async def _prove(self, plan: Plan, stopping: asyncio.Event) -> str | None:
+        """Run `Proof.establish`, and meanwhile serve the status address."""
+        runtime, options = self._runtime, plan.options
+        waiting = Member("node", Child("node", (), {}), obstacle="has yet to prove its identity; see the log")
+        with self.certificates.provisional(self.member.keep_reserve) as certificates:
+            config = ServerConfiguration.from_mapping(plan.shared | {"certsDir": str(certificates)})
+            server = Status(runtime, config, lambda: [waiting]).server(options.status_host)
+            try:
+                await server.start(options.status_host, options.status_port, "pass another --status-address")
+                async with aclosing(Registry(runtime, self.join, config)) as registry:
+                    proof = Proof(runtime, plan, self.join, self.member.storage.record, registry)
+                    return await proof.establish(stopping)
+            finally:
+                await server.close()
 
 
 class _JoinedSupervisor(NodeSupervisor):
     """Starts etcd before all other processes, and stops it after them."""
 
-    def __init__(self, node: JoinedNode, runtime: Runtime, plan: Plan, address: str, members: Sequence[Member]) -> None:
+    def __init__(
+        self,
+        node: JoinedNode,
+        stopping: asyncio.Event,
+        runtime: Runtime,
+        plan: Plan,
+        address: str,
+        members: Sequence[Member],
+    ) -> None:
         super().__init__(runtime, plan, address, members)
+        self.stopping = stopping
         self._node = node
         self._first_plan = plan
         self._state: str | None = None
@@ -92,11 +135,17 @@ class _JoinedSupervisor(NodeSupervisor):
         registry = Registry(runtime, node.join, plan.config)
         self._keeper = Keeper(runtime, registry, node.member, plan.options.replace_seconds)
         self._keeper.is_ready = lambda: all(each.is_ready for each in self.bookies)
+        self._keeper.instance = instance_of(runtime, plan.directory.path)
         self._keeper.on_round = self._end_round
 
     def members(self) -> Sequence[Member]:
         member = self._node.member
-        return [*super().members(), *([Member("etcd", member.child)] if member.id else [])]
+        etcd = Member("etcd", member.child, obstacle="cannot run; see the log" if self._keeper.unfit else "")
+        return [*super().members(), *([etcd] if member.id else [])]
+
+    def metrics(self) -> str:
+        view = self._keeper.view
+        return f"# TYPE etcd_serving_voters gauge\netcd_serving_voters {view.serving_voters if view else 0}\n"
 
     async def run(self) -> int:
         node, keeper = self._node, self._keeper
@@ -104,6 +153,8 @@ class _JoinedSupervisor(NodeSupervisor):
         self._tasks.spawn(keeper.run(), name="etcd")
         self._tasks.spawn(space.run(), name="space")
         self._tasks.spawn(self._obey(), name="state")
+        self._tasks.spawn(self._call_back(), name="calls")
+        self._tasks.spawn(self._record_level(), name="level")
         self._tasks.spawn(node.certificates.keep(keeper.host, self._connect, self._restart_in_turn), name="certs")
         try:
             return await super().run()
@@ -140,6 +191,23 @@ class _JoinedSupervisor(NodeSupervisor):
                     log.warning("waiting: %s", reported := str(error))
             await self._round.wait()
 
+    async def _call_back(self) -> NoReturn:
+        caller = Caller(self._runtime)
+        while True:
+            await self._round.wait()
+            if self._keeper.view is not None:
+                await caller.call_back(self._keeper.view)
+
+    async def _record_level(self) -> None:
+        """Record that machines may move, because `cluster move` must know that while etcd is down."""
+        storage = self._node.member.storage
+        while storage.record.format_level is None:
+            with suppress(BookKeeperError, OSError):  # others log the failures of the store and the disk
+                async with self._connect() as driver:
+                    if (level := await format_level(driver)) >= MOVE_LEVEL:
+                        storage.save(replace(storage.record, format_level=level))
+            await asyncio.sleep(LEVEL_SECONDS)
+
     async def _obey(self) -> NoReturn:
         while True:
             await self._round.wait()
@@ -154,6 +222,11 @@ class _JoinedSupervisor(NodeSupervisor):
             write_line(sys.stdout, f"{host} is retired, so its node stops. To use the machine again, {again}")
             self.stop(ExitCode.INVALID_CONF if self._state is None else None)
             return
+        try:
+            check_not_moved(self._node.join, view)
+        except ConfigurationError:
+            self.stop(ExitCode.INVALID_CONF)
+            raise
         self._update_settings(state)
         if self._generation not in (0, view.generation):  # they must not act on what they knew before a restore
             self.restart(self.children)
@@ -165,7 +238,7 @@ class _JoinedSupervisor(NodeSupervisor):
 
     def _update_settings(self, state: str) -> None:
         """Rewrite the settings files, so that a process which starts later finds today's machines."""
-        first, uri = self._first_plan, self._node.join.uri_of(self._node.member.storage.record.hosts)
+        first, uri = self._first_plan, self._node.member.join.uri_of(self._node.member.storage.record.hosts)
         shared = first.shared | {"metadataServiceUri": uri} | STATE_SETTINGS.get(state, {})
         if shared != self._plan.shared:
             options = replace(first.options, refill=first.options.refill or state == REFILLING)
@@ -195,7 +268,9 @@ class _JoinedSupervisor(NodeSupervisor):
                         await self._round.wait()  # the round in flight may have seen the old process
                         keeper.hurry()
                         await self._round.wait()
-                        await self._until(lambda: keeper.status is not None or not keeper.member.id)
+                        await self._until(
+                            lambda: keeper.status is not None or not keeper.member.id or bool(keeper.unfit)
+                        )
                         self.restart(servers)
                         await self._until(lambda: all(each.is_ready for each in servers))
                     return

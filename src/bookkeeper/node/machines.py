@@ -25,6 +25,7 @@ from ..errors import (
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import BookieId
+from .addresses import address_of
 from .etcd.membership import VOTERS
 from .etcd.registry import ACTIVE, REFILLING, RETIRED, RETIRING, STATES, Registry, View
 from .join_file import JoinFile
@@ -49,6 +50,7 @@ class MachineStatus:
     """One of "leader", "voter", "learner" and "spare"."""
     etcd: str
     """The version of a member that is up to date, or the reason why the machine cannot serve as one."""
+    address: str = ""
 
 
 @asynccontextmanager
@@ -87,7 +89,7 @@ class Machines:
                 raise
             await asyncio.sleep(POLL_SECONDS)
             return await self.view(attempts - 1)
-        self.join = replace(self.join, hosts=view.hosts(self.join.hosts))
+        self.join = replace(self.join.knowing(view.addresses), hosts=view.hosts(self.join.hosts))
         return view
 
     async def statuses(self) -> list[MachineStatus]:
@@ -103,12 +105,17 @@ class Machines:
                 )
                 etcd = status.version if status else etcd or "unavailable"
             node = "down" if report is None else "ready" if report.is_ready else "starting"
-            rows.append(MachineStatus(host, view.states.get(host, ACTIVE), node, role, etcd))
+            rows.append(
+                MachineStatus(host, view.states.get(host, ACTIVE), node, role, etcd, address_of(host, view.addresses))
+            )
         return rows
 
     async def invite(self, host: str) -> JoinFile:
         """Return a machine's join file. This also takes back its retirement."""
         view = await self.view()
+        for other in {*view.machines} - {host}:
+            if (taken := self.join.address_of(other)) in (host, self.join.address_of(host)):
+                raise IllegalOpError(f"{taken} is the address of the machine {other}: invite that name, or a new one")
         if view.states.get(host) == RETIRING:
             await self._set_state(host, ACTIVE)
         elif view.states.get(host) == RETIRED:

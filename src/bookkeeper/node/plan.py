@@ -52,6 +52,8 @@ class NodeOptions:
     """A message for each security setting that has no effect."""
     is_joined: bool = False
     """Whether the node has a join file. The next fields apply only then."""
+    machine: str | None = None
+    """The name in its bookies' ids, if the machine has moved to another address."""
     replace_seconds: float = 600.0
     etcd_quota: int = 8 * defaults.GIB
 
@@ -68,7 +70,7 @@ class Plan:
     cookies: list[Cookie]
     """The readable cookies of its bookies. They identify a node that stopped before it wrote its record."""
     address: str | None
-    """The address from the options or from an earlier start. None lets the bookies choose."""
+    """The host in the bookies' ids, from the options or from an earlier start. None lets the bookies choose."""
     resources: defaults.Resources
     shared: dict[str, str]
     """The settings of all processes."""
@@ -119,7 +121,7 @@ def make_plan(runtime: Runtime, directory: NodeDirectory, options: NodeOptions) 
     cookies = _cookies(runtime.files, config)
     if record is None and cookies and not (is_lone and host_in(cookies[0]) == defaults.LOOPBACK["advertisedAddress"]):
         given.setdefault("advertisedAddress", host_in(cookies[0]))
-    address = given.get("advertisedAddress")
+    address = options.machine or given.get("advertisedAddress")
     if options.refill:
         base |= defaults.REFILL
     if is_lone:
@@ -138,6 +140,8 @@ def make_plan(runtime: Runtime, directory: NodeDirectory, options: NodeOptions) 
     validate(config)
     budget_mb = memory_budget(runtime, config) // defaults.MIB
     bookies = {each.port: dict(each.settings) for each in instances_of(config, count, budget_mb, resources.memory)}
+    if options.machine:
+        bookies = {port: own | {"bookieId": f"{options.machine}:{port}"} for port, own in bookies.items()}
     has_data = record is not None or existing > 0 or directory.has_backups()
     return Plan(options, directory, record, has_data, cookies, address, resources, shared, config, bookies)
 

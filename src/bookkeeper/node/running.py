@@ -46,11 +46,13 @@ async def run_node(
     Raises `ConfigurationError`, `StartError` or `OSError` before any process has started.
     """
     address = await checks.check_address(runtime, plan)
+    if not plan.options.is_joined:
+        await checks.check_is_no_copy(runtime, plan, address)
     checks.check_disks(runtime, plan)
     await check_clients(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
     supervisor = (supervise or NodeSupervisor)(runtime, plan, address, members)
-    server = Status(runtime, plan.config, supervisor.members).server(options.status_host)
+    server = Status(runtime, plan.config, supervisor.members, supervisor.metrics).server(options.status_host)
     try:
         await server.start(options.status_host, options.status_port, "pass another --status-address")
         for line in describe(plan, address, supervisor.members()):
@@ -77,7 +79,7 @@ def describe(plan: Plan, address: str, members: Sequence[Member]) -> Iterator[st
     host = f"[{options.status_host}]" if ":" in options.status_host else options.status_host
     rows = {
         "metadata": plan.uri,
-        "bookies": f"{len(ports)} at {address}:{span}, {reason}",
+        "bookies": f"{len(ports)} at {config.advertisedAddress or address}:{span}, {reason}",
         "journal": ", ".join(config.journalDirectories),
         "ledgers": f"{', '.join(config.ledgerDirectories)}, compacted at {rate} per bookie",
         "backups": f"{plan.directory.backups}, every {options.backup_seconds:g} s",
@@ -110,6 +112,10 @@ class NodeSupervisor(Supervisor):
 
     def members(self) -> Sequence[Member]:
         return self._members
+
+    def metrics(self) -> str:
+        """Return the metrics of the node itself."""
+        return ""
 
     async def run(self) -> int:
         tasks = TaskScope(self._runtime, "node")

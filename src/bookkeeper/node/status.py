@@ -41,15 +41,24 @@ class Member:
     """The path of its readiness probe. A process that has one also serves `/metrics`."""
     endpoint: Endpoint | None = None
     """The address that serves both without TLS or credentials. Default: the child's private link."""
+    obstacle: str = ""
+    """The reason why it is not started, if that is known."""
 
 
 class Status:
     """Responds to status requests by asking the processes, so it costs nothing in between."""
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, members: Callable[[], Sequence[Member]]) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        config: ServerConfiguration,
+        members: Callable[[], Sequence[Member]],
+        own_metrics: Callable[[], str] = str,
+    ) -> None:
         self._runtime = runtime
         self._config = config
         self._members = members
+        self._own_metrics = own_metrics
         self._client = HttpClient(runtime, config, PROBE_SECONDS)
         self._credentials = Authenticator(runtime, config)
 
@@ -75,6 +84,8 @@ class Status:
         return text("".join(f"{each}\n" for each in problems), 503) if problems else text("OK\n")
 
     async def _problem(self, member: Member) -> str | None:
+        if member.obstacle:
+            return f"{member.name}: {member.obstacle}"
         if not member.child.is_ready:
             return f"{member.name}: {'has failed; see the log' if member.child.failures else 'is starting'}"
         if not member.child.is_responsive:
@@ -91,7 +102,7 @@ class Status:
         timeout = SCRAPE_SHARE * (float(stated) if re.fullmatch(r"[0-9]{1,4}(\.[0-9]*)?", stated) else SCRAPE_SECONDS)
         members = self._members()
         pages = await asyncio.gather(*(self._page(member, timeout) for member in members))
-        named = {member.name: page for member, page in zip(members, pages, strict=True)}
+        named = {member.name: page for member, page in zip(members, pages, strict=True)} | {"node": self._own_metrics()}
         merged = await asyncio.to_thread(merge, named)  # a broker's page can have millions of lines
         return Reply(200, merged.encode(), METRICS)
 

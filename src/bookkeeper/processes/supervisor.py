@@ -16,7 +16,7 @@ import re
 import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TextIO
 
@@ -125,9 +125,7 @@ class Supervisor:
     async def run(self) -> int:
         """Supervise the children until all have stopped, and return the exit code."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if number is not signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # under nohup
-                loop.add_signal_handler(number, self.stopping.set)
+        on_stop_signal(self.stopping.set)
         loop.add_signal_handler(signal.SIGQUIT, _signal_all, self.bookies, signal.SIGQUIT)
         clients = [child for child in self.children if not child.is_bookie]
         await self._unless_stopping(self.before_start())
@@ -240,6 +238,12 @@ class Supervisor:
                 child.attempted.set()
                 child.pauses.reset()
                 self.on_change()
+
+
+def on_stop_signal(action: Callable[[], object]) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        if number is not signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # under nohup
+            asyncio.get_running_loop().add_signal_handler(number, action)
 
 
 async def _spawn(child: Child, child_link: ChildLink) -> Process:

@@ -257,6 +257,7 @@ class RealNetwork(Network):
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.bind((address, 0))
+                probe.connect((address, 1))  # fails for a foreign address that `ip_nonlocal_bind` lets it bind
                 return True
         return False
 

@@ -21,6 +21,7 @@ WITHOUT_COMMAND = {
     "etcd-one-member",  # tests/integration/test_joined_nodes.py starts further machines
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
+    "etcd-cannot-run", "broker-certificate",  # tests/deploy/test_machines.py follows their advice
     "etcd-alarm",
     "lagging-bookies",  # tests/simulation/test_slow_bookies.py follows its advice
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice

@@ -202,6 +202,7 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "etcd-certificate-expiry": (replace(SOUND, members=Members(expiries={"e:2379": 101 * DAY_MS})), Severity.WARNING),
     "ca-replacement": (replace(SOUND, cas={"b0": CaStatus("f0", False)}), Severity.NOTE),
     "etcd-one-member": (replace(SOUND, members=Members(1, is_run_by_nodes=True)), Severity.WARNING),
+    "etcd-cannot-run": (replace(SOUND, members=Members(3, unfit={"host3": "no etcd"})), Severity.WARNING),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

@@ -75,6 +75,7 @@ def test_a_host_is_a_name_or_an_ipv4_address(text):
         ((3, 4), (3, 5, 26), (3, 6, 0), "first run 3.5 on all"),
         ((3, 4), (), (3, 6, 0), "first run 3.5 on all"),
         ((3, 5), (3, 5, 9), (3, 6, 0), "first run 3.5.26"),
+        ((3, 6), (3, 6, 10), (3, 7, 0), "first run 3.6.11"),
     ],
 )
 def test_only_supported_changes_of_version_are_accepted(cluster, last_run, installed, refusal):
@@ -107,6 +108,7 @@ def runtime(tmp_path):
 @pytest.fixture
 def member(runtime, tmp_path):
     files = storage.MemberStorage(runtime.files, NodeDirectory(runtime.files, tmp_path), JOIN)
+    files.create()
     return LocalMember(runtime, JOIN, files, (), NodeOptions({}))
 
 

@@ -54,6 +54,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     members.etcd_member_down,
     members.etcd_one_member,
     members.etcd_two_members,
+    members.etcd_cannot_run,
     clocks.clock_skew,
     clocks.time_unknown,
     backups.backup_overdue,

@@ -29,6 +29,18 @@ def etcd_member_down(snapshot: Snapshot) -> Finding | None:
     )
 
 
+def etcd_cannot_run(snapshot: Snapshot) -> Finding | None:
+    if not (unfit := snapshot.members.unfit):
+        return None
+    return Finding(
+        "etcd-cannot-run",
+        Severity.WARNING,
+        "; ".join(f"{host} cannot be a voter of etcd ({reason})" for host, reason in sorted(unfit.items())),
+        "correct that before you upgrade or stop another machine. The node's bookies keep serving, and it notices a "
+        "suitable etcd without a restart (see docs/upgrade/operating-system.md)",
+    )
+
+
 def etcd_one_member(snapshot: Snapshot) -> Finding | None:
     if not (snapshot.members.is_run_by_nodes and snapshot.members.voters == 1):
         return None

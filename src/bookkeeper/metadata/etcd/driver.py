@@ -20,6 +20,7 @@ from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
 from .locality import Locality
 from .members import PROBE_SECONDS, MemberProbe
+from .node_reports import read_unfit
 from .space import estimate_usage
 from .store import EtcdStore
 
@@ -88,7 +89,8 @@ class EtcdDriver(RecordDriver):
 
     async def check_members(self) -> Members:
         members = await self._members.check(self._link.pin.instance_id)
-        return replace(members, is_run_by_nodes=self._follower.is_following)
+        unfit = await read_unfit(self._store.connection) if self._follower.is_following else {}
+        return replace(members, is_run_by_nodes=self._follower.is_following, unfit=unfit)
 
     async def check_space(self) -> list[Space]:
         return await self._members.space()

@@ -39,6 +39,7 @@ _MESSAGES = {
     "Member": "id=1:uint64 name=2:string peer_urls=3:string[] client_urls=4:string[] is_learner=5:bool",
     "MemberListResponse": "members=2:Member[]",
     "MemberAddRequest": "peer_urls=1:string[] is_learner=2:bool",
+    "MemberUpdateRequest": "id=1:uint64 peer_urls=2:string[]",
     "MemberId": "id=1:uint64",
     "CompactRequest": "revision=1:int64 physical=2:bool",
     "StatusResponse": "header=1:Header version=2:string size=3:int64 leader=4:uint64 raft_index=5:uint64 "
@@ -79,6 +80,7 @@ KEEP_ALIVE = _method("Lease/LeaseKeepAlive", "Id", "LeaseResponse")
 REVOKE = _method("Lease/LeaseRevoke", "Id", "LeaseResponse")
 MEMBER_LIST = _method("Cluster/MemberList", "Empty", "MemberListResponse")
 MEMBER_ADD = _method("Cluster/MemberAdd", "MemberAddRequest", "Empty")
+MEMBER_UPDATE = _method("Cluster/MemberUpdate", "MemberUpdateRequest", "Empty")
 MEMBER_PROMOTE = _method("Cluster/MemberPromote", "MemberId", "Empty")
 MEMBER_REMOVE = _method("Cluster/MemberRemove", "MemberId", "Empty")
 MOVE_LEADER = _method("Maintenance/MoveLeader", "MemberId", "Empty")

@@ -32,7 +32,7 @@ from ..directory import NodeDirectory
 from ..join_file import JoinFile
 from .process import EtcdProcess
 from .program import Program
-from .registry import ACTIVE, CALL_SECONDS, CLUSTER, CLUSTER_RECORD, STATES, ClusterRecord, Registry
+from .registry import ACTIVE, ADDRESS, ADDRESSES, CALL_SECONDS, CLUSTER, CLUSTER_RECORD, STATES, ClusterRecord, Registry
 from .storage import MemberStorage
 
 START_SECONDS = 600.0
@@ -89,6 +89,8 @@ class Former:
         """Form the cluster again from the newest of `backups`, by default the node's own, and its member's data."""
         with self._locked():
             storage = MemberStorage(self._runtime.files, self._directory, join)
+            storage.create()
+            join = join.knowing(storage.record.addresses)
             join = replace(join, hosts=tuple(dict.fromkeys([join.host, *storage.record.hosts])))
             await self._check_name(join)
             await self._require_stopped(join)
@@ -136,15 +138,15 @@ class Former:
 
     async def _check_name(self, join: JoinFile) -> None:
         try:
-            await self._runtime.network.resolve(join.host)
+            await self._runtime.network.resolve(join.address)
         except OSError:
-            raise ConfigurationError(f"cannot resolve {join.host}, which must be this machine: check DNS") from None
+            raise ConfigurationError(f"cannot resolve {join.address}, which must be this machine: check DNS") from None
 
     async def _require_stopped(self, join: JoinFile) -> None:
         async def listens(host: str) -> str | None:
             with suppress(OSError):
                 async with asyncio.timeout(CALL_SECONDS):
-                    (await asyncio.open_connection(host, join.etcd_port + 1))[1].close()
+                    (await asyncio.open_connection(join.address_of(host), join.etcd_port + 1))[1].close()
                     return host
             return None
 
@@ -197,6 +199,8 @@ class Former:
                 await etcd.admin.restore(await etcd.admin.plan_restore(backup), progress=self._progress)
             for host, state in storage.record.states.items():
                 await etcd.registry.put(HOST, STATES + host, (ACTIVE if host == join.host else state).encode())
+            for host, address in (storage.record.addresses or {}).items():
+                await etcd.registry.put(HOST, ADDRESSES + host, ADDRESS.encode(address))
             await etcd.registry.put(HOST, CLUSTER, CLUSTER_RECORD.encode(ClusterRecord(join.cluster, generation)))
         files.rename(str(data), str(storage.data_of(etcd.member)))
         storage.sync_directories(etcd.member)
@@ -210,12 +214,12 @@ class Former:
 
     @asynccontextmanager
     async def _private_etcd(self, join: JoinFile, data: Path, flag: str) -> AsyncIterator[_PrivateEtcd]:
-        runtime, private = self._runtime, replace(join, hosts=(HOST,), etcd_port=free_port(2))
+        runtime, private = self._runtime, replace(join, hosts=(HOST,), etcd_port=free_port(2), addresses=None)
         certificates = NodeCertificates(runtime, self._work / "certs", join.host, join.authority)
         certificates.refresh()
         config = ServerConfiguration.from_mapping({"certsDir": str(certificates.path)})
         flags = [*certificates.etcd_flags(), "--quota-backend-bytes=-1", flag]
-        command = self._program.command(join, data, [join.host], flags, private.etcd_port)
+        command = self._program.command(join, data, {join.host: join.address}, flags, private.etcd_port)
         driver, deadline = open_driver(private.uri, runtime, config), runtime.now() + START_SECONDS
         process = await EtcdProcess.start(runtime, command, self._program.environment, logging.DEBUG)
         try:

@@ -13,10 +13,11 @@ from typing import Any, NoReturn
 from ...errors import BookKeeperError, ConfigurationError, MetadataError, ServiceUnavailable, text_of
 from ...metadata.etcd import messages
 from ...runtime import Runtime
+from ..addresses import merged
 from .member import LocalMember
 from .membership import VOTERS, Change, Observation, Planner, may_start_empty
 from .program import OLDEST
-from .registry import ACTIVE, PRESENCE, PRESENT, RETIRED, STATES, TURN, Presence, Registry, View
+from .registry import ACTIVE, ADDRESS, ADDRESSES, PRESENCE, PRESENT, RETIRED, STATES, TURN, Presence, Registry, View
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,6 @@ class Keeper:
         self._lease = 0
         self._changed_at = runtime.now()
         self._surveyed_at = -math.inf
-        self._unfit = ""
         self._warnings: dict[str, str] = {}
         self.registry = registry
         self.member = member
@@ -51,6 +51,9 @@ class Keeper:
         """The latest state of the cluster, or None while no member with a quorum responds."""
         self.status: Any = None
         """The latest status of this machine's member, or None while it does not serve."""
+        self.unfit = ""
+        """The reason why this machine cannot run etcd, or empty."""
+        self.instance: str | None = None
         self.is_admitted = False
         """Whether the node has accepted its disks. Until then, it neither joins nor disowns a member."""
         self.is_ready: Callable[[], bool] = lambda: False
@@ -75,7 +78,7 @@ class Keeper:
         """Withdraw the node's report, and stop its member. Call this after `run` has been cancelled."""
         await self._revoke(self._lease)
         await self.registry.aclose()
-        await self.member.stop()
+        await self.member.close()
 
     @asynccontextmanager
     async def attempt(self, prefix: str) -> AsyncIterator[None]:
@@ -99,7 +102,7 @@ class Keeper:
             self._changed_at = self._runtime.now()
         is_first, self.view = self.view is None, view
         async with self.attempt("cannot run etcd"):
-            await member.follow(view, may_join=self.is_admitted and not self._unfit)
+            await member.follow(view, may_join=self.is_admitted and not self.unfit)
         await self._probe()
         planner, self._planner = self._planner, None
         if view is None:
@@ -107,8 +110,11 @@ class Keeper:
         async with self.attempt("cannot record the cluster's machines"):
             await self._remember(view, is_survey=is_survey or is_first)
         async with self.attempt("this machine cannot become a member of etcd"):
-            if is_survey or is_first or self._unfit:
+            if is_survey or is_first or self.unfit:
                 await self._check_fitness()
+        async with self.attempt("cannot publish this machine's address yet"):
+            if self.is_admitted:
+                await self._publish_address(view)
         async with self.attempt("cannot report to etcd"):
             if self.is_admitted:
                 await self._report(view)
@@ -154,17 +160,31 @@ class Keeper:
         if running and not storage.record.member_version:
             storage.sync_directories(self.member.id)
         record = replace(storage.record, hosts=view.hosts(storage.record.hosts), states=dict(view.states))
+        record = replace(record, addresses=merged(record.addresses, view.addresses))
         storage.save(replace(record, cluster_version=version, member_version=running or record.member_version))
 
     async def _check_fitness(self) -> None:
-        self._unfit = ""
+        self.unfit = ""
         try:
             if not self.member.is_running:
                 self.member.check_ports()
                 await self.member.find_program()
         except ConfigurationError as error:
-            self._unfit = str(error)
+            self.unfit = str(error)
             raise
+
+    async def _publish_address(self, view: View) -> None:
+        """Publish a new address, and once the machine's record has it, give it to the member."""
+        if (own := (self.member.join.addresses or {}).get(self.host)) is None:
+            return
+        published, member = view.addresses.get(self.host), view.member_on(self.host)
+        recorded = (self.member.storage.record.addresses or {}).get(self.host)
+        if published is None or published.since_ms < own.since_ms:
+            await self.registry.put(view.source, ADDRESSES + self.host, ADDRESS.encode(own.following(recorded)))
+            self.hurry()
+        elif member and not member.is_learner and published == recorded and member.address != own.at:
+            await self.registry.update_member(view.source, member.id, own.at)  # etcd 3.4 would promote a learner
+            log.info("etcd's member has moved from %s to %s", member.address, own.at)
 
     async def _report(self, view: View) -> None:
         if view.states.get(self.host) == RETIRED:
@@ -174,7 +194,8 @@ class Keeper:
         own = view.member_on(self.host)
         disowned = own.id if own and own.id != self.member.id and not may_start_empty(own) else 0
         held = self.member.id if self.member.storage.record.member_version else 0
-        presence = Presence(self._unfit, held, disowned, self.is_ready())
+        is_down = bool(self.member.id) and self.status is None
+        presence = Presence(self.unfit, held, disowned, self.is_ready(), self.instance, is_down)
         is_live = self._lease and await self._renew(self._lease)
         if not is_live or view.present.get(self.host) != presence:
             lease = self._lease if is_live else await self._grant()
@@ -231,7 +252,7 @@ class Keeper:
         return self.view.source
 
     async def _grant(self) -> int:
-        return int((await self.registry.at(self._source).call(messages.GRANT, {"ttl": LEASE_SECONDS})).id)
+        return await self.registry.grant(self._source, LEASE_SECONDS)
 
     async def _renew(self, lease: int) -> bool:
         return int((await self.registry.at(self._source).call(messages.KEEP_ALIVE, {"id": lease})).ttl) > 0

@@ -10,7 +10,7 @@ import logging
 import math
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -20,13 +20,15 @@ from ...processes.hangs import HangDetector
 from ...processes.supervisor import PAUSES, Child
 from ...runtime import Runtime
 from ...runtime.waiting.backoff import Pauses
+from ..addresses import redirections
 from ..defaults import MIB
 from ..join_file import JoinFile, loopback_address
-from ..plan import NodeOptions
+from ..plan import NodeOptions, nearest_directory
 from .membership import may_start_empty
 from .process import EtcdProcess
 from .program import Program
-from .registry import View
+from .registry import RETIRED, View
+from .relay import Relay
 from .storage import MemberStorage
 
 log = logging.getLogger(__name__)
@@ -41,6 +43,12 @@ RESPONSE_SECONDS = 20.0
 """How long one response counts as a heartbeat. A round of the node's checks can take nearly that long."""
 
 FAILED_STARTS = 3
+
+VERSION_SECONDS = 8.0
+"""How long the program may take to print its version. One that hangs must not cost the node its lease."""
+
+LOOKUP_PAUSE = 10
+"""A failed search for the program is repeated after this many times its duration."""
 
 
 class LocalMember:
@@ -58,7 +66,9 @@ class LocalMember:
         self._pauses = Pauses(PAUSES)
         self._next_start = self._responded_at = -math.inf
         self._failed_starts, self._failing_since = 0, math.inf
-        size = min(RESERVE_BYTES, runtime.files.disk_usage(str(storage.path)).total // RESERVE_SHARE)
+        self._lookup_failure, self._next_lookup = "", -math.inf
+        self._relay = Relay(runtime, join.etcd_port + 1, self._routes)
+        size = min(RESERVE_BYTES, runtime.files.disk_usage(nearest_directory(str(storage.path))).total // RESERVE_SHARE)
         self._reserve = Reserve(runtime.files, str(storage.path), size)
         self.storage = storage
         self.quota = options.etcd_quota
@@ -76,9 +86,26 @@ class LocalMember:
     def is_running(self) -> bool:
         return self._process is not None
 
-    async def find_program(self) -> Program:
+    @property
+    def join(self) -> JoinFile:
+        """The join file, with the addresses that the node has learned since."""
+        return self._join.knowing(self.storage.record.addresses)
+
+    def _routes(self) -> dict[str, str]:
+        """Map the present and former addresses of all machines to the present ones."""
+        join, record = self.join, self.storage.record
+        hosts = [each for each in (*record.hosts, *(join.addresses or ())) if record.states.get(each) != RETIRED]
+        return {at: at for at in map(join.address_of, hosts)} | redirections(hosts, record.addresses, join.addresses)
+
+    async def find_program(self, timeout: float = VERSION_SECONDS) -> Program:
         """Return the installed etcd. Raises `ConfigurationError` if this machine cannot run it in its cluster."""
-        program = await asyncio.to_thread(Program.find, self._runtime.environ())
+        if (began := self._runtime.now()) < self._next_lookup:
+            raise ConfigurationError(self._lookup_failure)
+        try:
+            program = await asyncio.to_thread(Program.find, self._runtime.environ(), timeout)
+        except ConfigurationError as error:
+            self._lookup_failure, self._next_lookup = str(error), began + LOOKUP_PAUSE * (self._runtime.now() - began)
+            raise
         program.check(self.storage.record.cluster_version, self.storage.record.member_version)
         return program
 
@@ -86,7 +113,7 @@ class LocalMember:
         """Raise `ConfigurationError` if another program has one of etcd's ports."""
         for port in self._join.etcd_port, self._join.etcd_port + 1:
             try:
-                socket.create_server((loopback_address(self._join.host) or "", port)).close()
+                socket.create_server((loopback_address(self._join.address) or "", port)).close()
             except OSError as error:
                 raise ConfigurationError(
                     f"etcd cannot listen on port {port} ({str(error.strerror).partition(' (')[0]}): the node runs its "
@@ -114,18 +141,23 @@ class LocalMember:
             if self._process is not None and self._process.ended.done():
                 self._note_exit(self._process, view)
             if view is not None:
+                self._relay.retain({each.address for each in view.members})
                 await self._adopt(view, may_join=may_join)
             is_due = self.id and not self.is_running and self._runtime.now() >= self._next_start
             if is_due and self.storage.has_data:
-                await self._start([self._join.host])
+                await self._start({self._join.host: self._join.address})
             elif is_due and view and (own := view.member_on(self._join.host)) and may_start_empty(own):
                 self.storage.remove(self.storage.data)
-                await self._start([each.host for each in view.members])
+                await self._start({each.host: each.address for each in view.members})
 
     async def stop(self) -> None:
         """Stop the process until the next `follow`."""
         async with self._one_change:
             await self._stop()
+
+    async def close(self) -> None:
+        await self.stop()
+        await self._relay.close()
 
     async def _stop(self) -> None:
         if self._process is not None:
@@ -171,11 +203,17 @@ class LocalMember:
         self.note_serving()
         self._next_start = -math.inf
 
-    async def _start(self, peers: Sequence[str]) -> None:
+    async def _start(self, peers: Mapping[str, str]) -> None:
         self.check_ports()
         program = await self.find_program()
-        command = program.command(self._join, self.storage.data, peers, self._flags)
-        process = self._process = await EtcdProcess.start(self._runtime, command, program.environment)
+        routes, environment = self._routes(), {**program.environment}
+        if left := {old: new for old, new in routes.items() if old != new}:
+            # An exemption also covers the names below it, so it must not hide one that needs the relay.
+            direct = {new for new in routes.values() if not any(old.endswith(f".{new}") for old in left)}
+            environment |= await self._relay.variables(sorted(direct))
+        former = [old for old, new in left.items() if new == self._join.address]
+        command = program.command(self._join, self.storage.data, peers, self._flags, former=former)
+        process = self._process = await EtcdProcess.start(self._runtime, command, environment)
         self.version = program.version
         watch = self._runtime.spawn(self._end_if_hung(process), name="etcd-hangs")
         process.ended.add_done_callback(lambda _: watch.cancel())

@@ -35,6 +35,8 @@ class EtcdMember:
     host: str
     is_learner: bool
     has_started: bool
+    address: str = ""
+    """The host in its peer URL."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ Version = tuple[int, ...]
 OLDEST = 3, 4
 """The first release with learners."""
 
-NEEDED_BEFORE: Mapping[Version, Version] = {(3, 6): (3, 5, 26)}
+NEEDED_BEFORE: Mapping[Version, Version] = {(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)}
 """The patch releases that etcd's upgrade guides require before a minor release."""
 
 INSTALL = "install it, on Debian with `apt-get install etcd-server && systemctl disable --now etcd`"
@@ -41,15 +41,13 @@ class Program:
     environment: Mapping[str, str]
 
     @staticmethod
-    def find(environ: Mapping[str, str]) -> Program:
+    def find(environ: Mapping[str, str], timeout: float = VERSION_SECONDS) -> Program:
         """Return the etcd on `PATH`. Blocks, and raises `ConfigurationError`."""
         if (path := shutil.which("etcd", path=environ.get("PATH"))) is None:
             raise ConfigurationError(f"etcd is not on PATH: {INSTALL}")
         clean = {name: value for name, value in environ.items() if not _WITHHELD.fullmatch(name)}
         try:
-            done = subprocess.run(
-                [path, "--version"], env=clean, capture_output=True, timeout=VERSION_SECONDS, check=False
-            )
+            done = subprocess.run([path, "--version"], env=clean, capture_output=True, timeout=timeout, check=False)
             output = (done.stdout + done.stderr).decode(errors="replace")
         except (OSError, subprocess.TimeoutExpired) as error:
             output = str(error)
@@ -78,20 +76,31 @@ class Program:
         )
 
     def command(
-        self, join: JoinFile, data: Path, peers: Iterable[str], flags: Sequence[str], private_port: int = 0
+        self,
+        join: JoinFile,
+        data: Path,
+        peers: Mapping[str, str],
+        flags: Sequence[str],
+        private_port: int = 0,
+        former: Iterable[str] = (),
     ) -> list[str]:
-        """Return the command for a machine's member. With `private_port`, no other machine can reach it."""
-        interface = "127.0.0.1" if private_port else loopback_address(join.host) or "0.0.0.0"
+        """Return the command for a machine's member. With `private_port`, no other machine can reach it.
+
+        `peers` has the members' addresses by machine. The member also listens on the loopback addresses among its
+        `former` ones, because etcd sends no connection for those through the relay.
+        """
+        interface = "127.0.0.1" if private_port else loopback_address(join.address) or "0.0.0.0"
         port = private_port or join.etcd_port
+        for_peers = dict.fromkeys([interface, *filter(None, map(loopback_address, former))])
         return [
             self.path,
             f"--name={NAME_PREFIX}{join.host}",
             f"--data-dir={data}",
             f"--listen-client-urls=https://{interface}:{port}",
-            f"--listen-peer-urls=https://{interface}:{port + 1}",
-            f"--advertise-client-urls=https://{join.host}:{join.etcd_port}",
-            f"--initial-advertise-peer-urls={join.peer_url(join.host)}",
-            f"--initial-cluster={','.join(f'{NAME_PREFIX}{host}={join.peer_url(host)}' for host in peers)}",
+            f"--listen-peer-urls={','.join(f'https://{each}:{port + 1}' for each in for_peers)}",
+            f"--advertise-client-urls=https://{join.address}:{join.etcd_port}",
+            f"--initial-advertise-peer-urls={join.peer_url(peers[join.host])}",
+            f"--initial-cluster={','.join(f'{NAME_PREFIX}{host}={join.peer_url(at)}' for host, at in peers.items())}",
             "--auto-compaction-retention=5m",
             "--snapshot-count=10000",
             "--heartbeat-interval=200",  # the longest that the default election timeout allows; it saves idle CPU time

@@ -3,6 +3,8 @@
 /nodes/cluster          the cluster's id and generation
 /nodes/states/HOST      "active", "refilling", "retiring" or "retired"
 /nodes/present/HOST     a running node's report, under its lease
+/nodes/addresses/HOST   the address of a machine that has moved
+/nodes/calls/TOKEN      a starting node's request for a call back, under a lease
 /nodes/turn             the machine that may disturb etcd now, under a lease of its own
 
 These keys are outside the metadata's scope, so they work during a restore, and no backup has them.
@@ -14,7 +16,7 @@ import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,9 +24,11 @@ from ...config import ServerConfiguration
 from ...errors import MetadataError, ServiceUnavailable
 from ...metadata.etcd import messages
 from ...metadata.etcd.connection import Connection
+from ...metadata.etcd.following import NAME_PREFIX
 from ...metadata.etcd.keys import prefixed
 from ...record_format import RecordFormat
 from ...runtime import Runtime
+from ..addresses import Address, Addresses, machine_at
 from ..join_file import JoinFile
 from .membership import VOTERS, Action, Change, EtcdMember
 
@@ -36,6 +40,7 @@ STRAGGLER_SECONDS = 1.0
 
 PREFIX = "/nodes/"
 CLUSTER, STATES, PRESENT, TURN = "cluster", "states/", "present/", "turn"
+ADDRESSES, CALLS = "addresses/", "calls/"
 ACTIVE, REFILLING, RETIRING, RETIRED = "active", "refilling", "retiring", "retired"
 
 
@@ -58,10 +63,22 @@ class Presence:
     """The id of a member at its address that it will never run, or 0."""
     is_ready: bool
     """Whether all of its bookies serve."""
+    instance: str | None = None
+    """Identifies its directory on a running kernel. Release 0.5.0 reports none, and calls nobody back."""
+    is_member_down: bool | None = None
+    """Whether it has a member that does not serve."""
+
+
+@dataclass(frozen=True)
+class CallRequest:
+    address: str
+    port: int
 
 
 CLUSTER_RECORD = RecordFormat(ClusterRecord, "cluster record")
-PRESENCE = RecordFormat(Presence, "node's report")
+PRESENCE = RecordFormat(Presence, "node's report", optional=["instance", "is_member_down"])
+ADDRESS = RecordFormat(Address, "machine's address")
+CALL_REQUEST = RecordFormat(CallRequest, "request for a call back")
 
 
 @dataclass(frozen=True)
@@ -73,10 +90,17 @@ class View:
     members: Sequence[EtcdMember]
     states: Mapping[str, str]
     present: Mapping[str, Presence]
+    addresses: Addresses = field(default_factory=dict)
+    calls: Mapping[str, CallRequest] = field(default_factory=dict)
 
     @property
     def voters(self) -> list[EtcdMember]:
         return [each for each in self.members if not each.is_learner]
+
+    @property
+    def serving_voters(self) -> int:
+        serving = {each.member for each in self.present.values() if not (each.problem or each.is_member_down)}
+        return sum(each.id in serving for each in self.voters)
 
     @property
     def machines(self) -> list[str]:
@@ -102,7 +126,7 @@ class View:
 
 
 class Registry:
-    """Connections to the etcd of each machine. Calls raise `MetadataError`."""
+    """Connections to the etcd of each machine, at its newest known address. Calls raise `MetadataError`."""
 
     def __init__(self, runtime: Runtime, join: JoinFile, config: ServerConfiguration) -> None:
         self._runtime = runtime
@@ -111,10 +135,10 @@ class Registry:
         self._connections: dict[str, Connection] = {}
 
     def at(self, host: str) -> Connection:
-        if host not in self._connections:
-            address = f"{host}:{self._join.etcd_port}"
-            self._connections[host] = Connection([address], self._runtime, self._settings, CALL_SECONDS)
-        return self._connections[host]
+        address = f"{self._join.address_of(host)}:{self._join.etcd_port}"
+        if address not in self._connections:
+            self._connections[address] = Connection([address], self._runtime, self._settings, CALL_SECONDS)
+        return self._connections[address]
 
     async def aclose(self) -> None:
         while self._connections:
@@ -128,17 +152,22 @@ class Registry:
         record = CLUSTER_RECORD.decode(found[CLUSTER].value, PREFIX + CLUSTER) if CLUSTER in found else None
         if record is None or record.cluster != self._join.cluster:
             raise ServiceUnavailable(f"etcd at {host} belongs to another cluster")
-        members = [
-            EtcdMember(each.id, urlsplit(each.peer_urls[0]).hostname or "", each.is_learner, bool(each.name))
-            for each in (await self.at(host).call(messages.MEMBER_LIST, {})).members
-        ]
 
         def below(prefix: str) -> list[tuple[str, bytes]]:
             return [(key.removeprefix(prefix), each.value) for key, each in found.items() if key.startswith(prefix)]
 
         states = {name: value.decode(errors="replace") for name, value in below(STATES)}
         present = {name: report for name, value in below(PRESENT) if (report := PRESENCE.decode_or_none(value))}
-        return View(host, record.generation, members, states, present)
+        addresses = {name: ADDRESS.decode(value, PREFIX + ADDRESSES + name) for name, value in below(ADDRESSES)}
+        calls = {token: call for token, value in below(CALLS) if (call := CALL_REQUEST.decode_or_none(value))}
+        self._join = self._join.knowing(addresses)
+        members, machines = [], [name for name, state in states.items() if state != RETIRED]
+        for each in (await self.at(host).call(messages.MEMBER_LIST, {})).members:
+            address = urlsplit(each.peer_urls[0]).hostname or ""
+            is_named = each.name.startswith(NAME_PREFIX)
+            name = each.name.removeprefix(NAME_PREFIX) if is_named else machine_at(address, machines, addresses)
+            members.append(EtcdMember(each.id, name, each.is_learner, bool(each.name), address))
+        return View(host, record.generation, members, states, present, addresses, calls)
 
     async def search(self, hosts: Iterable[str]) -> View:
         """Ask these machines and those of the join file, and return a view of the latest generation."""
@@ -161,7 +190,8 @@ class Registry:
         causes = "; ".join(re.sub(r"; check .*| \(if this persists.*", "", each) for each in sorted(errors)[:5])
         raise ServiceUnavailable(
             f"no machine serves the cluster's etcd ({causes}): start the nodes, and check that the join file is "
-            "current. If most voters have lost their data, run `bookkeeper cluster recover`"
+            "current. If their addresses have changed, run `bookkeeper cluster move`. "
+            "If most voters have lost their data, run `bookkeeper cluster recover`"
         )
 
     async def status(self, host: str) -> Any:
@@ -172,11 +202,12 @@ class Registry:
 
     async def is_alive(self, host: str) -> bool:
         """Return whether a machine's member responds to peers, which it also does without a quorum."""
-        address = f"{host}:{self._join.etcd_port + 1}"
+        address = f"{self._join.address_of(host)}:{self._join.etcd_port + 1}"
         return bool(await Connection([address], self._runtime, self._settings, CALL_SECONDS).page("/version"))
 
     async def current(self, view: View) -> dict[int, Any]:
         """Return the status of each member that has applied what the view's source has committed."""
+        self._join = self._join.knowing(view.addresses)
         committed = (await self.at(view.source).call(messages.STATUS, {})).raft_index
 
         async def check(member: EtcdMember) -> Any:
@@ -204,12 +235,20 @@ class Registry:
             request["compare"] = [has_value if expected else messages.has_revision(name, 0)]
         return bool((await self.at(host).call(messages.TXN, request, write=True)).succeeded)
 
+    async def grant(self, host: str, seconds: int) -> int:
+        """Return a new lease."""
+        return int((await self.at(host).call(messages.GRANT, {"ttl": seconds})).id)
+
+    async def update_member(self, host: str, member: int, address: str) -> None:
+        request = {"id": member, "peer_urls": [self._join.peer_url(address)]}
+        await self.at(host).call(messages.MEMBER_UPDATE, request, write=True)
+
     async def delete(self, host: str, key: str) -> None:
         await self.at(host).call(messages.TXN, {"success": [{"delete": {"key": (PREFIX + key).encode()}}]}, write=True)
 
     async def apply(self, host: str, change: Change) -> None:
         if change.action is Action.ADD:
-            request = {"peer_urls": [self._join.peer_url(change.host)], "is_learner": True}
+            request = {"peer_urls": [self._join.peer_url(self._join.address_of(change.host))], "is_learner": True}
             await self.at(host).call(messages.MEMBER_ADD, request, write=True)
         else:
             method = {Action.PROMOTE: messages.MEMBER_PROMOTE, Action.REMOVE: messages.MEMBER_REMOVE}.get(change.action)

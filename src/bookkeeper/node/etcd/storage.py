@@ -17,6 +17,7 @@ from pathlib import Path
 from ...errors import ConfigurationError
 from ...record_format import RecordFormat, Style
 from ...runtime import Files
+from ..addresses import Address
 from ..directory import NodeDirectory
 from ..join_file import JoinFile
 
@@ -37,6 +38,12 @@ class MachineRecord:
     cluster_version: tuple[int, ...] = ()
     member_version: tuple[int, ...] = ()
     """The version of etcd that last served from the member's data, or () if none has."""
+    surroundings: str | None = None
+    """A digest of the machine and network in which the node has last proved its identity."""
+    format_level: int | None = None
+    """The cluster's format level, once that allows machines to move."""
+    addresses: dict[str, Address] | None = None
+    """The addresses that moved machines have published."""
 
 
 RECORD = RecordFormat(
@@ -44,12 +51,13 @@ RECORD = RecordFormat(
     "machine record",
     Style.CHECKSUMMED,
     ConfigurationError,
+    optional=["surroundings", "format_level", "addresses"],
     remedy="upgrade if a newer release wrote it; otherwise delete it, and the machine gets a new etcd member",
 )
 
 
 class MemberStorage:
-    """Methods block, and raise `OSError`. The constructor also raises `ConfigurationError`."""
+    """Methods block, and raise `OSError`. The constructor only reads, and also raises `ConfigurationError`."""
 
     def __init__(self, files: Files, directory: NodeDirectory, join: JoinFile) -> None:
         self._files = files
@@ -64,7 +72,11 @@ class MemberStorage:
             self.record = self._stored = RECORD.decode(files.read_bytes(self._file), self._file)
         if (self.record.cluster, self.record.host) != (join.cluster, join.host):
             other = "another cluster" if self.record.cluster != join.cluster else f"{self.record.host}, not {join.host}"
-            raise ConfigurationError(f"{directory.path} belongs to {other}: correct --join or --dir")
+            move = ". If its address has changed, keep its join file, and run `bookkeeper cluster move`"
+            hint = move if self.record.cluster == join.cluster else ""
+            raise ConfigurationError(f"{directory.path} belongs to {other}: correct --join or --dir{hint}")
+
+    def create(self) -> None:
         self.path.mkdir(0o700, exist_ok=True)
 
     def data_of(self, member: int) -> Path:
