@@ -34,6 +34,7 @@ READERS = {
     "client/slow_bookies.py": "the time of a report on a slow bookie, for `autorecovery/worker.py` and `doctor`",
     "autorecovery/worker.py": "compared with a client's report; if clocks differ, a slow bookie counts as a failed one",
     "streams/topics/producer.py": "a record's timestamp, as in Kafka's producers",
+    "node/moving.py": "orders a machine's addresses; the known ones bound it too",
     "node/etcd/forming.py": "a lower bound of the generation after a recovery; the recorded one bounds it too",
     "console/monitor.py": "the time axis of charts",
     "http_api/metrics/page.py": "when the process began, for display",

@@ -147,16 +147,40 @@ async def presented_expiry(client: TlsContext, host: str, port: int, timeout: fl
     """Return when a server's certificate expires, in ms since 1970, or None if the handshake fails."""
     certificate = None
     with suppress(OSError):
-        async with asyncio.timeout(timeout):
-            _, writer = await asyncio.open_connection(host, port, ssl=client.current())
+        certificate = await _presented(client, host, port, timeout)
+    return int(ssl.cert_time_to_seconds(certificate["notAfter"])) * 1000 if certificate else None
+
+
+@dataclass(frozen=True)
+class Rejection:
+    reason: str
+    has_other_ca: bool
+
+
+async def rejection(client: TlsContext, host: str, port: int, timeout: float) -> Rejection | None:
+    """Return why a client rejects a server's certificate, or None if it accepts it or receives none."""
+    with suppress(OSError, UnicodeError):
+        try:
+            await _presented(client, host, port, timeout)
+        except ssl.SSLCertVerificationError as error:
+            return Rejection(describe(error), error.verify_code in _UNTRUSTED)
+    return None
+
+
+async def _presented(client: TlsContext, host: str, port: int, timeout: float) -> dict[str, str]:
+    """Return the fields of a server's certificate. Raises `OSError`."""
+    async with asyncio.timeout(timeout) as limit:
+        _, writer = await asyncio.open_connection(host, port, ssl=client.current())
+    certificate: dict[str, str] = writer.get_extra_info("peercert")
+    with suppress(OSError):
+        async with asyncio.timeout_at(limit.when()):
             try:
-                certificate = writer.get_extra_info("peercert")
                 writer.close()
                 await writer.wait_closed()  # or the server may log a failed handshake
             except BaseException:
                 writer.transport.abort()
                 raise
-    return int(ssl.cert_time_to_seconds(certificate["notAfter"])) * 1000 if certificate else None
+    return certificate
 
 
 def _build(options: TlsOptions, server: bool) -> tuple[ssl.SSLContext, dict[str, int]]:

@@ -18,7 +18,6 @@ from ...streams.topics.reports import BrokerReport, BrokerReports
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic
 from ..findings import Finding, Severity
 from ..wording import counted, examples
-from .certificates import certificate_findings
 
 PROBE_SECONDS = 5.0
 GROUPS_SECONDS = 5.0
@@ -37,11 +36,7 @@ async def serving_findings(
     if failing := [each for each in reports if each.failing and each.registration in registered]:
         groups = await _groups_by_stream(namespace, topics.get(OFFSETS_TOPIC))
         found += (finding for each in failing for finding in _failing(path, each, groups))
-    errors, rejected = await asyncio.gather(
-        asyncio.gather(*(_connect_to_any(namespace.context.runtime, node) for node in brokers.values())),
-        certificate_findings(namespace.client.context.config, brokers.values()),
-    )
-    found += rejected
+    errors = await asyncio.gather(*(_connect_to_any(namespace.context.runtime, node) for node in brokers.values()))
     if any(errors):
         remaining = (await read_brokers(namespace)).values()
         silent = (

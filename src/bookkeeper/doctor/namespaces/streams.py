@@ -18,6 +18,7 @@ from ...streams.stream import Stream
 from ...streams.topics.catalog import Topics
 from ..findings import Finding, Severity
 from ..wording import counted, examples
+from .certificates import certificate_findings
 from .orphans import orphan_findings
 from .topics import topic_findings, whole_lists
 
@@ -36,6 +37,7 @@ async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: boo
                     continue  # it belongs to another cluster
                 async with namespace:
                     found += await topic_findings(namespace, max_lag)
+                    found += await certificate_findings(namespace)
                     found += await orphan_findings(namespace)
                     if open_ledgers and (stuck := await _stuck(namespace)):
                         found.append(_hidden_records(path, stuck))

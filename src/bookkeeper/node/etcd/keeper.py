@@ -195,7 +195,7 @@ class Keeper:
         disowned = own.id if own and own.id != self.member.id and not may_start_empty(own) else 0
         held = self.member.id if self.member.storage.record.member_version else 0
         is_down = bool(self.member.id) and self.status is None
-        presence = Presence(self.unfit, held, disowned, self.is_ready(), self.instance, is_down)
+        presence = Presence(self.unfit, held, disowned, self.is_ready(), instance=self.instance, is_member_down=is_down)
         is_live = self._lease and await self._renew(self._lease)
         if not is_live or view.present.get(self.host) != presence:
             lease = self._lease if is_live else await self._grant()

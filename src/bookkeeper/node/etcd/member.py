@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 
 from ...bookie.storage.reserve import Reserve
 from ...errors import ConfigurationError
@@ -23,7 +24,7 @@ from ...runtime.waiting.backoff import Pauses
 from ..addresses import redirections
 from ..defaults import MIB
 from ..join_file import JoinFile, loopback_address
-from ..plan import NodeOptions, nearest_directory
+from ..plan import NodeOptions
 from .membership import may_start_empty
 from .process import EtcdProcess
 from .program import Program
@@ -68,8 +69,6 @@ class LocalMember:
         self._failed_starts, self._failing_since = 0, math.inf
         self._lookup_failure, self._next_lookup = "", -math.inf
         self._relay = Relay(runtime, join.etcd_port + 1, self._routes)
-        size = min(RESERVE_BYTES, runtime.files.disk_usage(nearest_directory(str(storage.path))).total // RESERVE_SHARE)
-        self._reserve = Reserve(runtime.files, str(storage.path), size)
         self.storage = storage
         self.quota = options.etcd_quota
         self.child = Child("etcd", (), {})
@@ -126,6 +125,11 @@ class LocalMember:
     def note_serving(self) -> None:
         self._pauses.reset()
         self._failed_starts, self._failing_since = 0, math.inf
+
+    @cached_property
+    def _reserve(self) -> Reserve:
+        files, path = self._runtime.files, str(self.storage.path)  # which exists only after the node's proof
+        return Reserve(files, path, min(RESERVE_BYTES, files.disk_usage(path).total // RESERVE_SHARE))
 
     def keep_reserve(self) -> None:
         with suppress(OSError):
