@@ -29,8 +29,8 @@ PAUSE_SECONDS = 1.0
 ELECTION_SECONDS = 4.0
 """How long etcd must fail to respond before the peers count as absent."""
 
-TWIN_SECONDS = 3 * LEASE_SECONDS
-"""A report that lasts this long is from a running node. An election extends the lease of a dead one."""
+SUSPECT_SECONDS = 3 * LEASE_SECONDS
+"""Longer than the report of a killed node lasts, and than peers usually cache its address."""
 
 MAX_CALLS = 64
 
@@ -47,8 +47,8 @@ class Proof:
         self._callee = Callee(runtime, join.address, plan.config.bookiePort)
         self._instance = instance_of(runtime, plan.directory.path)
         self._surroundings = ""
-        self._absent_since = self._twin_since = math.inf
-        self._had_twin = self._is_store_full = False
+        self._absent_since = self._refuted_since = math.inf
+        self._is_suspect = self._is_store_full = False
 
     async def establish(self, stopping: asyncio.Event) -> str | None:
         """Wait without limit for the proof, and return the surroundings, or None if the node is stopped first.
@@ -78,8 +78,9 @@ class Proof:
         await checks.check_address(self._runtime, self._plan)
         self._surroundings = _surroundings(self._runtime, resolved)
         try:
-            reach, peers, has_twin = await callee.reach(), self._peers(view), self._note_twin(view)
-            found = doubt(Evidence(reach, self._history(), peers, callee.called.is_set(), has_twin, self._had_twin))
+            reach, peers, has_twin = await callee.reach(), self._peers(view), self._has_twin(view)
+            found = doubt(Evidence(reach, self._history(), peers, callee.called.is_set(), has_twin, self._is_suspect))
+            self._note(found)
             if view and peers is Peers.CALLING and found not in (None, Doubt.TWIN):
                 await self._ask_for_call(view)
         except OSError as error:
@@ -109,12 +110,14 @@ class Proof:
         can_call = any(each.instance for host, each in view.present.items() if host != self._join.host)
         return Peers.CALLING if can_call and not self._is_store_full else Peers.SILENT
 
-    def _note_twin(self, view: View | None) -> bool:
-        report, now = view.present.get(self._join.host) if view else None, self._runtime.now()
-        has_twin = report is not None and report.instance != self._instance
-        self._twin_since = min(self._twin_since, now) if has_twin else math.inf
-        self._had_twin |= now - self._twin_since >= TWIN_SECONDS
-        return has_twin
+    def _has_twin(self, view: View | None) -> bool:
+        report = view.present.get(self._join.host) if view else None
+        return report is not None and report.instance != self._instance
+
+    def _note(self, found: Doubt | None) -> None:
+        now = self._runtime.now()
+        self._refuted_since = min(self._refuted_since, now) if found in (Doubt.TWIN, Doubt.UNCALLED) else math.inf
+        self._is_suspect |= now - self._refuted_since >= SUSPECT_SECONDS
 
     async def _ask_for_call(self, view: View) -> None:
         callee = self._callee

@@ -132,6 +132,19 @@ async def test_a_node_that_only_waits_leaves_its_directory_to_another_join_file(
         storage.MemberStorage(runtime.files, directory, other)
 
 
+async def test_a_program_that_hangs_does_not_delay_every_round(runtime, member, tmp_path, monkeypatch):
+    (script := tmp_path / "bin" / "etcd").parent.mkdir()
+    script.write_text("#!/bin/sh\nexec /bin/sleep 600\n")
+    script.chmod(0o755)
+    monkeypatch.setattr(runtime, "environ", lambda: {"PATH": str(script.parent)})
+    monkeypatch.setattr(runtime, "now", iter([0, 8, 20, 80]).__next__)
+    for timeout in 0.1, 60:
+        with pytest.raises(ConfigurationError, match="timed out"):
+            await member.find_program(timeout)
+        script.write_text("#!/bin/sh\necho etcd Version: 3.5.1\n")
+    assert (await member.find_program(60)).version == (3, 5, 1)
+
+
 def test_a_full_disk_releases_space_for_etcd_but_not_for_bookies(runtime, member, tmp_path):
     member.keep_reserve()
     runtime.files.fill(tmp_path)

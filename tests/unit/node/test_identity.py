@@ -4,13 +4,16 @@ import asyncio
 import itertools
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
-from bookkeeper.errors import BookKeeperError, UnsafeOperationError
-from bookkeeper.node import checks
+from bookkeeper.errors import BookKeeperError, ServiceUnavailable, UnsafeOperationError
+from bookkeeper.node import checks, proof
 from bookkeeper.node.addresses import Address, redirections
+from bookkeeper.node.etcd.registry import Presence, View
 from bookkeeper.node.etcd.relay import Relay
+from bookkeeper.node.etcd.storage import MachineRecord
 from bookkeeper.node.identity.calls import Callee, call
 from bookkeeper.node.identity.verdict import Evidence, History, Peers, Reach, doubt
 from bookkeeper.node.join_file import JoinFile
@@ -25,9 +28,9 @@ JOIN = JoinFile("id", "a", ("a", "b", "c"), 7, "key")
 def test_a_twin_always_prevents_a_start_and_otherwise_a_call_always_allows_it():
     for facts in itertools.product(Reach, History, Peers):
         assert doubt(Evidence(*facts, is_called=True, has_twin=True))
-        assert doubt(Evidence(*facts, had_twin=True))
+        assert doubt(Evidence(*facts, is_suspect=True))
         assert doubt(Evidence(Reach.OTHER, *facts[1:]))
-        assert not doubt(Evidence(*facts, is_called=True, had_twin=True))
+        assert not doubt(Evidence(*facts, is_called=True, is_suspect=True))
 
 
 @pytest.mark.parametrize(
@@ -45,6 +48,27 @@ def test_a_twin_always_prevents_a_start_and_otherwise_a_call_always_allows_it():
 )
 def test_only_these_nodes_start_without_a_call(reach, history, starts_with):
     assert {peers for peers in Peers if not doubt(Evidence(reach, history, peers))} == starts_with
+
+
+@pytest.mark.parametrize("running", [HOST, "peer"])
+@pytest.mark.parametrize(("seconds", "starts"), [(20, True), (100, False)])
+async def test_a_lost_quorum_admits_no_node_that_was_long_refused(tmp_path, monkeypatch, running, seconds, starts):
+    runtime, clock, stopping = RealRuntime(), [0], asyncio.Event()
+
+    async def search(_):
+        clock[0] += 10
+        if clock[0] > 200:
+            stopping.set()
+        if clock[0] > seconds:
+            raise ServiceUnavailable("no quorum")
+        return View("peer", 1, [], {}, {running: Presence("", 0, 0, is_ready=True, instance="another")})
+
+    monkeypatch.setattr(runtime, "now", lambda: clock[0])
+    monkeypatch.setattr(proof, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(checks, "check_address", AsyncMock())
+    plan = SimpleNamespace(config=SimpleNamespace(bookiePort=free_port()), directory=SimpleNamespace(path=tmp_path))
+    join, record = JoinFile("id", HOST, (), 7, ""), MachineRecord("id", HOST, surroundings="elsewhere")
+    assert bool(await proof.Proof(runtime, plan, join, record, AsyncMock(search=search)).establish(stopping)) == starts
 
 
 async def test_only_a_peers_call_with_the_token_counts(monkeypatch):

@@ -41,7 +41,7 @@ class Doubt(Enum):
         "another node runs as {host}. If it was killed just now, this one starts within a minute. If this machine is "
         "a copy, empty {directory}, and give it its own join file from `bookkeeper cluster invite`"
     )
-    HAD_TWIN = "another node has been running as {host}: if that one was the copy, restart this node"
+    SUSPECT = "the other nodes have not confirmed this one as {host}: start them, or if it is no copy, restart it"
     ELSEWHERE = (
         "{address} leads to another machine: correct DNS or --join. If this machine is a copy of {host}, empty "
         "{directory}, and give it its own join file from `bookkeeper cluster invite`"
@@ -65,8 +65,8 @@ class Evidence:
     is_called: bool = False
     has_twin: bool = False
     """Whether etcd has a report under this machine's name from another directory or kernel."""
-    had_twin: bool = False
-    """Whether such a report has outlived its lease while this node waited."""
+    is_suspect: bool = False
+    """Whether it has long waited for a twin or for a call. A loss of the quorum must not admit it then."""
 
 
 def doubt(seen: Evidence) -> Doubt | None:
@@ -77,14 +77,14 @@ def doubt(seen: Evidence) -> Doubt | None:
         return None
     if seen.reach is Reach.OTHER:
         return Doubt.ELSEWHERE
-    if seen.had_twin and seen.peers is not Peers.CALLING:
-        return Doubt.HAD_TWIN
+    if seen.is_suspect and seen.peers is not Peers.CALLING:
+        return Doubt.SUSPECT
     return _doubt_if_reached(seen) if seen.reach is Reach.SELF else _doubt_if_unreached(seen)
 
 
 def _doubt_if_reached(seen: Evidence) -> Doubt | None:
     """Prefer the peers' word after a change, because a copy's own hosts file can map the name to the copy."""
-    if seen.history in (History.EMPTY, History.UNCHANGED) and not seen.had_twin:
+    if seen.history in (History.EMPTY, History.UNCHANGED) and not seen.is_suspect:
         return None
     return {Peers.CALLING: Doubt.UNCALLED, Peers.UNKNOWN: Doubt.SEARCHING}.get(seen.peers)
 
