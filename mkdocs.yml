@@ -124,6 +124,7 @@ nav:
       - docs/operate/restart.md
       - docs/operate/add-machine.md
       - docs/operate/remove-machine.md
+      - docs/operate/move-machines.md
       - docs/operate/add-disk.md
       - docs/operate/replace-ca.md
       - docs/operate/scrub.md
@@ -141,6 +142,7 @@ nav:
       - docs/recover/ledger-metadata.md
   - Upgrade:
       - docs/upgrade/upgrading.md
+      - docs/upgrade/operating-system.md
       - docs/upgrade/shadowed-topics.md
       - docs/upgrade/from-0.4.md
       - docs/upgrade/from-earlier.md

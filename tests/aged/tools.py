@@ -151,7 +151,7 @@ NOT_RUN = {
     "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, spark demo, "
     "spark demo-pipeline",
     "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
-    "cluster status, cluster invite, cluster refill, cluster retire, cluster recover",
+    "cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
     "profile revoke",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
