@@ -1,4 +1,9 @@
 # Build from the root of a clone: docker build -f deploy/Dockerfile -t bookkeeper-ledger .
+
+# Nodes with a join file run this etcd, and the tests build the same release. A cluster cannot skip a minor release.
+ARG ETCD_IMAGE=gcr.io/etcd-development/etcd:v3.7.4
+FROM $ETCD_IMAGE AS etcd
+
 FROM python:3.13 AS build
 WORKDIR /source
 COPY pyproject.toml hatch_build.py constraints.txt README.md LICENSE ./
@@ -9,9 +14,11 @@ ARG BOOKKEEPER_COMPILED=1
 RUN /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd,broker]'
 
 FROM python:3.13-slim
+COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcd
 COPY --from=build /opt/bookkeeper /opt/bookkeeper
 COPY deploy/bk_server.conf /etc/bookkeeper/bk_server.conf
-RUN useradd --uid 10000 --user-group bookkeeper && install -d -o bookkeeper -g bookkeeper /var/lib/bookkeeper
+RUN useradd --uid 10000 --user-group bookkeeper && install -d -o bookkeeper -g bookkeeper /var/lib/bookkeeper \
+    && install -d -m 700 -o bookkeeper -g bookkeeper /var/lib/bookkeeper-shared
 ENV PATH=/opt/bookkeeper/bin:$PATH
 ENV BOOKIE_CONF=/etc/bookkeeper/bk_server.conf
 USER 10000

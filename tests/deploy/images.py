@@ -7,6 +7,8 @@ import os
 import shutil
 from pathlib import Path
 
+from tests.support import newest_etcd
+
 from .cache import ROOT, cached, debian_root, source_files, wheels
 from .manual import block
 from .sandbox import Sandbox, sandbox
@@ -29,11 +31,13 @@ def start_docker(box: Sandbox) -> int:
 
 
 def import_base_images(box: Sandbox) -> None:
-    """Give the engine the images that `deploy/Dockerfile` starts from. In the first, pip installs from local wheels."""
+    """Give the engine the images that `deploy/Dockerfile` starts from. Their pip installs from local wheels."""
+    etcd = cached("etcd", newest_etcd.VERSION, lambda path: shutil.copytree(newest_etcd.newest_etcd(), path))
     box.run(f"""
         {IMPORT} {debian_root(*SLIM)} python:3.13-slim
         {IMPORT} --change 'ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels' {debian_root(*FULL)} compiler
         printf 'FROM compiler\\nCOPY . /wheels' | docker build --tag python:3.13 --file - {wheels()}
+        printf 'FROM scratch\\nCOPY etcd /usr/local/bin/' | docker build --tag {newest_etcd.IMAGE} --file - {etcd}
     """)
 
 
@@ -59,3 +63,8 @@ def project_image() -> Path:
             shutil.copyfile(box.root / "image.tar", path)
 
     return cached("image", (command, FULL, digests), build)
+
+
+def load_project_image(box: Sandbox) -> None:
+    """Give the engine the project's image, under the manual's name."""
+    box.run(f"docker load --input {project_image()}; docker tag {IMAGE} bookkeeper-ledger")

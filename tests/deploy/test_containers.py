@@ -11,7 +11,7 @@ from bookkeeper.metadata.zookeeper.local_server import find_jars
 from tests.support.programs import require
 
 from .cache import execute
-from .images import BUILD_SECONDS, IMAGE, import_base_images, is_compiled, project_image, start_docker
+from .images import BUILD_SECONDS, import_base_images, is_compiled, load_project_image, start_docker
 from .manual import block
 from .producer import Load
 from .sandbox import FIRST_ID, sandbox
@@ -80,9 +80,8 @@ def crash(box, container):
 
 
 def test_the_image_runs_a_node_whose_data_outlives_its_container(box):
-    image = project_image()
     start_docker(box)
-    box.run(f"docker load --input {image}; docker tag {IMAGE} bookkeeper-ledger")
+    load_project_image(box)
     assert ("uncompiled" not in box.run("docker run --rm bookkeeper-ledger bookkeeper version")) == is_compiled()
     assert box.run("docker run --rm bookkeeper-ledger id -u") == "10000\n"
 
