@@ -154,6 +154,7 @@ NOT_RUN = {
     "cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
     "profile revoke",
+    "it passes a join file, or creates an empty cluster": "prepare-container",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
     "bench stream read, bench stream tail",
     "it works on one bookie's settings, files or cookie, and reads no stream": "config check, config set, "

@@ -77,6 +77,9 @@ SUBJECTS = {
         ),
         "broker": CommandInfo("broker", "broker", "Serve a namespace's streams as topics to Kafka clients."),
         "console": CommandInfo("console", "console", "Serve a read-only web console for a cluster."),
+        "prepare-container": CommandInfo(
+            "containers", "prepare_container", "Give a container its join file, before its node starts."
+        ),
     },
     "Operating a cluster": {
         "cluster": CommandInfo(

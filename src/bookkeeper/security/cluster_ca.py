@@ -92,6 +92,10 @@ class ClusterCa:
     def has_predecessor(self) -> bool:
         return bool(self._bridges)
 
+    def descends_from(self, other: x509.Certificate) -> bool:
+        """Return whether this CA has replaced the CA with that certificate, up to `MAX_BRIDGES` replacements ago."""
+        return any(is_signed_by(bridge, other) for bridge in self._bridges)
+
     def succeeds(self, other: x509.Certificate) -> bool:
         """Return whether this CA is a direct successor of the CA with that certificate."""
         return self.has_predecessor and is_signed_by(self._bridges[0], other)

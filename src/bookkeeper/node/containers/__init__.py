@@ -1,0 +1,1 @@
+"""Creates a cluster among containers, and passes its join file between them."""
