@@ -147,10 +147,18 @@ nav:
       - docs/upgrade/from-0.4.md
       - docs/upgrade/from-earlier.md
       - CHANGELOG.md
+  - Containers:
+      - docs/deployments/containers.md
+      - docs/deployments/compose.md
+      - docs/deployments/compose-change.md
+      - docs/deployments/compose-recover.md
+      - docs/deployments/helm.md
+      - docs/deployments/helm-upgrade.md
+      - docs/deployments/helm-resize.md
+      - docs/deployments/helm-recover.md
   - Other deployments:
       - docs/deployments/one-machine.md
       - docs/deployments/systemd.md
-      - docs/deployments/containers.md
       - docs/deployments/kubernetes.md
       - docs/deployments/kubernetes-resize.md
       - docs/deployments/kubernetes-restore.md

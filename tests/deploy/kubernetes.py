@@ -229,11 +229,15 @@ class Cluster:
     def stop_store(self) -> None:
         self.box.stop(self._store)
 
+    def use_dns(self, name: str) -> None:
+        """Let the sandbox's own programs resolve names as the pods of a namespace do."""
+        self.box.write("/etc/resolv.conf", f"nameserver {GATEWAY}\nsearch {name}.svc.cluster.local\n")
+
     @contextmanager
-    def namespace(self, name: str) -> Iterator[None]:
-        """Work in a new namespace with the strictest pod security standard, and a metadata store."""
+    def namespace(self, name: str, *, store: bool = True) -> Iterator[None]:
+        """Work in a new namespace with the strictest pod security standard, and optionally a metadata store."""
         box = self.box
-        box.write("/etc/resolv.conf", f"nameserver {GATEWAY}\nsearch {name}.svc.cluster.local\n")
+        self.use_dns(name)
         box.run(f"""
             kubectl create namespace {name}
             kubectl label namespace {name} pod-security.kubernetes.io/enforce=restricted
@@ -251,14 +255,16 @@ class Cluster:
             },
         )
         box.wait("kubectl get serviceaccount default")
-        self.start_store()
+        if store:
+            self.start_store()
         try:
             yield
         finally:
             print(box.attempt("kubectl get pods,pvc --output wide; kubectl events | tail -n 40")[1])
             print(box.attempt(f"tail -n 25 {HOME}/node-*/var/log/pods/{name}_*/*/*.log | cut -c-400")[1])
             box.run(f"kubectl delete namespace {name}; kubectl delete pv --all")
-            self.stop_store()
+            if store:
+                self.stop_store()
 
 
 @contextmanager

@@ -223,6 +223,8 @@ def test_helm_3_upgrades_the_released_chart_to_larger_pods(release):
     release.box.run("mkdir -p /released; tar --extract --file /released.tar --directory /released")
     release.install("/released")
     ensembles, old_pods = release.ensembles(), release.pod_ids()
+    for values in "--reuse-values", f"--set image={IMAGE}":
+        assert "cannot take over" in release.refused(f"helm upgrade bk {CHART}-cluster {values}")
     with release.under_load():
         release.follow("NEW_IMAGE", {"NEW_IMAGE": NEXT_IMAGE})
         release.follow("instances=2")

@@ -1,0 +1,36 @@
+# Required: the image that you built from deploy/Dockerfile and pushed.
+image: ""
+imagePullSecrets: []
+
+# Pods, at least 3. Retire a pod before you remove it: see docs/deployments/helm-resize.md.
+replicas: 3
+# Bookies in each pod. Each uses about one core and 1 GiB. You can raise this number later, but not lower it.
+bookies: 1
+# Whether each pod runs a broker for Kafka clients.
+broker: true
+
+# More settings, by the names in docs/settings.md. Those of the broker start with "broker.". $(POD) is the pod's name,
+# and $(HOST) its full DNS name.
+settings: {}
+# More options of `bookkeeper node`, such as ["--backup-interval=60"].
+options: []
+
+# Each pod's volume, for its bookies, its etcd member and its backups. An upgrade alone cannot change it: see
+# docs/deployments/helm-resize.md.
+storage: {size: 100Gi, className: ""}
+
+# For a whole pod. The bookies' caches follow the memory limit.
+resources:
+  requests: {cpu: "2", memory: 4Gi}
+  limits: {memory: 4Gi}
+
+# No two pods share a value of this node label. Leave it empty only for tests on a single node.
+topologyKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+# Part of each pod's address, so it is fixed at installation.
+clusterDomain: cluster.local
+
+# Pods mount their volumes, but start no server. For docs/deployments/helm-recover.md.
+stopped: false
