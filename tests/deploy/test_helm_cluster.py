@@ -78,17 +78,15 @@ def test_no_record_is_lost_when_pods_are_replaced_added_and_removed(release):
         release.wait_healthy()
         assert not pods & release.pods()
         assert "set bookies=2" in release.refused("bookies=1")
-    assert release.shared() == shared
 
-
-def test_the_ca_is_replaced_and_a_reinstallation_keeps_every_record(release):
-    release.install(helm=4)
-    with release.under_load():
-        release.follow("replace-ca")
-        release.finish_ca_replacement()
         release.follow("helm uninstall")
-        release.follow("helm install")
+        release.follow("helm install", {"--wait": "--set bookies=2,storage.size=200Gi --wait"})
         release.wait_healthy()
+    assert release.shared() == shared
+    records = release.records()
+    release.follow("replace-ca")
+    release.finish_ca_replacement()
+    assert release.records() == records
 
 
 def test_lost_volumes_are_recovered_and_form_no_second_cluster(release):
