@@ -47,6 +47,7 @@ spec:
       annotations: {{ merge (dict "kubectl.kubernetes.io/default-container" "node" "bookkeeper/bookies" $bookies) .Values.podAnnotations | toJson }}
     spec:
       terminationGracePeriodSeconds: {{ .Values.stopped | ternary 1 180 }}
+      shareProcessNamespace: true # as process 1, a program that is still starting would ignore SIGTERM
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: false
       enableServiceLinks: false
