@@ -4,12 +4,11 @@ import json
 import shlex
 from contextlib import contextmanager
 
-from .kafka_load import TOPIC
 from .manual import block
 from .producer import Load
 
 STRANGER = """
-import http.client, ssl, sys
+import http.client, socket, ssl, struct, sys
 host = sys.argv[1]
 def get(port, path):
     connection = http.client.HTTPSConnection(host, port, context=ssl._create_unverified_context())
@@ -23,6 +22,17 @@ assert get(9180, "/ready") == 200
 assert get(9180, "/metrics") in (401, 403)
 assert get(2379, "/version") is None
 assert get(2380, "/version") is None
+bookie = socket.create_connection((host, 3181))
+bookie.sendall(struct.pack(">iBBHqq", 20, 2, 2, 0, 0, 0))  # a read in version 2 of the protocol
+assert struct.unpack(">8xi", bookie.recv(12, socket.MSG_WAITALL)) == (102,)  # unauthorized
+"""
+WRONG_PASSWORD = """
+import json, sys
+from confluent_kafka import KafkaError, Producer
+errors = []
+producer = Producer(json.load(open(sys.argv[1])) | {"sasl.password": "wrong", "error_cb": errors.append})
+while KafkaError._AUTHENTICATION not in [each.code() for each in errors]:
+    producer.poll(1)
 """
 
 
@@ -79,13 +89,7 @@ class SecureCluster:
     def check_credentials_are_needed(self):
         assert self.run(f"stat --format %a {self.profile}") == "600\n"
         self.run(self.inside(1, f"python -c {shlex.quote(STRANGER)} {self.machines()[0]['host']}"))
-        settings = json.loads(self.run(f"cat {self.profile}"))
-        assert TOPIC in self.list_topics(settings)
-        assert "Authentication failed" in self.list_topics(settings | {"sasl.password": "wrong"})
-
-    def list_topics(self, settings):
-        code = f"import confluent_kafka as k; print([*k.Producer({settings}).list_topics(timeout=15).topics])"
-        return self.box.attempt(f"python3 -c {shlex.quote(code)}")[1]
+        self.box.run(f"python3 -c {shlex.quote(WRONG_PASSWORD)} {self.profile}", 120)
 
     def finish_ca_replacement(self):
         assert "accept only the CA" in self.run(self.inside(2, "bookkeeper cluster replace-ca --finish"))

@@ -36,7 +36,7 @@ class Compose(SecureCluster):
         self.run("docker volume rm " + " ".join(f"bookkeeper-cluster_{each}" for each in volumes))
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def compose():
     with sandbox() as box:
         cluster = Compose(box)
