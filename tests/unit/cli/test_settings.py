@@ -17,6 +17,7 @@ COMMANDS = {path: command for path, command in all_commands().items() if not has
 NO_SETTINGS = {"version", "metadata verify", "localbookie", "demo", "demo-heal", "spark demo", "spark demo-pipeline"}
 """These use no cluster, or create their own."""
 NO_SETTINGS |= {path for path in COMMANDS if path.startswith(("cluster ", "profile "))}  # a join file connects these
+NO_SETTINGS |= {"prepare-container"}
 FILES_ONLY = {
     f"shell {verb}"
     for verb in (
