@@ -79,6 +79,8 @@ READERS = {
     "streams/segments/ledgers.py": "handed to `streams/segments/intents.py`",
     "streams/segments/receipts.py": "the period of a receipt, within the bounds of the cluster's clock",
     "streams/restoring/adoption.py": "when a restored segment was completed, or an already deleted ledger replaced",
+    "streams/decisions.py": "when a backup was requested, which only spares a restarted keeper one backup",
+    "streams/restoring/expiring.py": "which records have expired, for the operator's review",
     "streams/restoring/roll_forward.py": "compared with a backup's time; a day's difference makes a restore cautious",
     "streams/segments/intents.py": "when an intent was stored, for `doctor`",
     "doctor/namespaces/orphans.py": "the age of an intent, for display",

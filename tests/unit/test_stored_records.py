@@ -3,6 +3,7 @@
 import asyncio
 import json
 import zlib
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -60,7 +61,9 @@ def namespace(driver):
     runtime = SimpleNamespace(now=lambda: 0.0, wall_ms=lambda: 0, uuid=lambda: "u")
     store = SimpleNamespace(tree=driver.tree, cluster_directory=lambda: cluster_directory(driver))
     client = SimpleNamespace(context=SimpleNamespace(driver=store))
-    return SimpleNamespace(path="/ns", context=SimpleNamespace(tree=driver.tree, runtime=runtime, client=client))
+    decisions = SimpleNamespace(around=lambda *_: nullcontext())
+    context = SimpleNamespace(tree=driver.tree, runtime=runtime, client=client, decisions=decisions)
+    return SimpleNamespace(path="/ns", context=context)
 
 
 @pytest.fixture
@@ -388,7 +391,7 @@ def test_segment_label():
     ledger = label.LedgerLabel.of(LedgerMetadata(7, 1, 1, 1, {0: (B,)}, password=b"secret"))
     payload = (own := label.Label(label.Kind.SEGMENT, "/ns", [stream], [ledger])).encode()
     assert payload[:3] == b"BL\x01"
-    text = zlib.decompress(payload[3:])
+    text = zlib.decompress(payload[3:]).replace(b'"defaults_stamp":null,', b"").replace(b'"stamp":null,', b"")  # 0.5.0
     assert text == (
         b'{"kind":"segment","ledgers":[{"ack_quorum":1,"custom":{},"digest":"CRC32C","ensemble":["b:1"],"id":7,'
         b'"write_quorum":1}],"namespace":"/ns","streams":[{"defaults":{},"life":3,"name":"a","offloads":[],'
@@ -396,6 +399,14 @@ def test_segment_label():
     )
     extended = payload[:3] + zlib.compress(text.replace(b'"life"', b'"new":1,"life"').replace(b'"v"', b'"new":1,"v"'))
     assert label.decode_label(SimpleNamespace(flags=1, payload=extended), 7) == own
+
+
+def test_decision_label():
+    decision = label.Decision(label.Action.TRUNCATION, committed=True, cut=label.Cut("b", "d", 5, 1))
+    assert zlib.decompress(label.Label(label.Kind.RECEIPT, "/ns", [], [], decision=decision).encode()[3:]) == (
+        b'{"decision":{"action":"truncation","committed":true,"cut":["b","d",5,1],"defaults":null,"rows":[],"stamp":0,'
+        b'"streams":[],"topic":null},"kind":"receipt","ledgers":[],"namespace":"/ns","streams":[],"v":1}'
+    )
 
 
 async def test_ca_status(driver):

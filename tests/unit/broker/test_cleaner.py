@@ -101,7 +101,7 @@ async def test_a_producer_is_remembered_when_all_its_records_and_their_ledger_ar
     producer = await k.producer_id()
     await put(k, "aa", producer=(producer, 0, 0)), await put(k, "a", None, producer=(producer, 0, 2))
     log = k.brokers.running["k1"].partitions.get("t", 0).log
-    original = await until(lambda: log.ledger_segments[0].completed and log.ledger_segments[:1])
+    original = await until(lambda: [each for each in log.ledger_segments[:1] if each.completed])
     async with k.ns.open_writer("t/0", lock_timeout=None) as writer:  # its segment has no state of producers
         await writer.append(b"v", key=b"later")
     assert await offsets_after(k, 10) == [3]

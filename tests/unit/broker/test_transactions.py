@@ -299,6 +299,7 @@ async def test_aborted_records_stay_hidden_in_a_merged_segment(k):
     for value in "axbycz":
         await send(p, value)
         await end(p, value < "x")
+        await asyncio.sleep(1.5)  # so that the segments are of one size, which merging needs
     await k.ns.maintain()
     await k.restart()
     assert (await k.ns.info("t/0")).segments[0].merged

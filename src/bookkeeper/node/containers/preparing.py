@@ -138,7 +138,7 @@ class Preparation:
         """Write only a change, because a node must be able to start on a full disk."""
         if own is None:
             hosts = tuple(dict.fromkeys([*shared.hosts, self._host]))
-            JoinFile(shared.cluster, self._host, hosts, shared.etcd_port, shared.ca).write(self.path, replace=True)
+            replace(shared, host=self._host, hosts=hosts).write(self.path, replace=True)
         elif _is_newer(shared, own):
             replace(own, ca=shared.ca).write(self.path, replace=True)
 
