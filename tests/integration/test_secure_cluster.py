@@ -86,6 +86,7 @@ async def open_ports(machine, cluster, visitor, ledger_id, console_port):
     clients = {
         cluster.etcd_port: ("etcd", visitor.etcd),
         cluster.etcd_port + 1: ("peers", visitor.etcd),
+        cluster.etcd_port + 2: ("gateway", visitor.etcd),
         machine.bookie_port: ("bookie", partial(visitor.bookie, insider=machine.config(), ledger_id=ledger_id)),
         machine.broker_port: ("broker", visitor.kafka),
         status: ("status", visitor.http),
@@ -124,7 +125,6 @@ async def test_profiles_are_created_listed_and_revoked(tmp_path):
         async with bookkeeper.connect_admin(profile=tmp_path / "app.profile") as admin:
             assert (await admin.cluster.identity()).exists
         await refused(profile(cluster, "create", "app", check=False), "pass --replace")
-        await refused(profile(cluster, "revoke", "app", check=False), "only a new CA")
 
         first, second = await kafka_profile(cluster, "shop"), await kafka_profile(cluster, "shop", "--replace")
         assert {each.stat().st_mode & 0o77 for each in (*tmp_path.glob("shop.*"), tmp_path / "app.profile")} == {0}
@@ -140,8 +140,8 @@ async def test_profiles_are_created_listed_and_revoked(tmp_path):
         await profile(cluster, "revoke", "shop")
         async with bookkeeper.open_namespace("/streams", profile=tmp_path / "app.profile") as namespace:
             assert (await namespace.users.list(), await namespace.acls.list()) == ([], [])
-            stored = json.loads((await namespace.context.tree.get("/streams/.profiles/app")).data)
-        assert stored == {"v": 1, "ca": JoinFile.read(machine.join).authority().fingerprint}
+        await profile(cluster, "revoke", "app")
+        await refused(cluster.run("bookies", "list", "--conf", "app.profile", check=False), "profile app was revoked")
 
 
 @pytest.mark.long
@@ -173,6 +173,7 @@ async def test_clients_outlast_a_new_ca_and_no_port_serves_others(tmp_path):
             for machine in machines:  # its connections were open
                 with pytest.raises(bookkeeper.BookKeeperError):
                     await leaked.list_entries_of(ledger.id, f"{machine.host}:{machine.bookie_port}")
+        await refused(cluster.run("bookies", "list", "--conf", "leaked.profile", check=False), "ask for a new profile")
         read = await cluster.run("stream", "read", "events", "--conf", app)
         assert read.stdout.encode().split() == values
         await kafka_profile(cluster, "new")
@@ -185,10 +186,10 @@ async def test_clients_outlast_a_new_ca_and_no_port_serves_others(tmp_path):
         for name, authority in {"retired": old_ca, "foreign": ClusterCa.create()}.items():
             identity = authority.issue_node(machines[0].host)
             write_secret(tmp_path / name, identity.key + identity.chain)
-        ca, native = tmp_path / "new.ca.crt", {"etcd", "bookie", "status", "autorecovery", "api", "console"}
+        ca, native = tmp_path / "new.ca.crt", {"bookie", "status", "autorecovery", "api", "console"}
         visitors = {
-            "a node": (Visitor(ca, machines[0].directory / "certs" / "tls.key"), native | {"peers"}),
-            "a native profile": (Visitor(ca, app), native),
+            "a node": (Visitor(ca, machines[0].directory / "certs" / "tls.key"), native | {"etcd", "peers"}),
+            "a native profile": (Visitor(ca, app), native | {"gateway"}),
             "a Kafka profile": (Visitor(ca, login=shop), {"broker"}),
             "no TLS": (Visitor(), set()),
             "no credentials": (Visitor(ca), set()),
@@ -206,7 +207,7 @@ async def test_clients_outlast_a_new_ca_and_no_port_serves_others(tmp_path):
         text = exposed_text(cluster)
         assert shop["sasl.username"].encode() in text
         assert not [each for each in (*map(key_line, keys), shop["sasl.password"]) if each.encode() in text]
-        assert b"/streams/.profiles/app" in (tmp_path / "last.backup").read_bytes()
+        assert b'"name":"app"' in (tmp_path / "last.backup").read_bytes()
 
 
 async def check_revocation(cluster, settings):

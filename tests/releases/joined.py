@@ -89,7 +89,7 @@ def publish(namespace):
 
 def main():
     with patch.dict(os.environ, {PORTS_VARIABLE: "9300-9899"}):  # the records fix the ports
-        bookies, broker, etcd = free_port(3), free_port(), free_port(2)
+        bookies, broker, etcd = free_port(3), free_port(), free_port(3)
     settings = node.SETTINGS | {
         "bookiePort": bookies,
         "allowLoopback": "true",

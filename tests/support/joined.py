@@ -52,7 +52,7 @@ class Machine:
 
 class JoinedCluster:
     def __init__(self, root, count, options):
-        self.root, self._options, self.etcd_port = root, options, free_port(2)
+        self.root, self._options, self.etcd_port = root, options, free_port(3)
         self.machines = [Machine(root, number, options) for number in range(1, count + 1)]
 
     async def run(self, *words, check=True):

@@ -13,7 +13,7 @@ from aiokafka.errors import KafkaError
 
 import bookkeeper
 from bookkeeper import BookKeeperError, ClientConfiguration
-from bookkeeper.metadata.etcd.connection import Connection
+from bookkeeper.metadata.etcd.connection import Connection, split_address
 from bookkeeper.metadata.etcd.messages import RANGE
 from bookkeeper.runtime.real import RealRuntime
 
@@ -50,6 +50,13 @@ def listening(pid):
     return found
 
 
+class ExactConnection(Connection):
+    """Connects to the given port, also with a profile that would choose the gateway."""
+
+    def _address(self):
+        return split_address(self.host)
+
+
 class Visitor:
     """A client that trusts the servers, so that only they can refuse. Each method returns whether it got data."""
 
@@ -80,9 +87,12 @@ class Visitor:
                     return True
         return False
 
-    async def etcd(self, host, port):
+    def connection(self, host, port):
         settings = {"etcdCaFile": self.ca, "etcdCertFile": self.key, "etcdKeyFile": self.key}
-        connection = Connection([f"{host}:{port}"], RealRuntime(), settings, 30)
+        return ExactConnection([f"{host}:{port}"], RealRuntime(), settings, 30)
+
+    async def etcd(self, host, port):
+        connection = self.connection(host, port)
         try:
             return bool((await connection.call(RANGE, {"key": b"/", "range_end": b"0", "limit": 1})).kvs)
         except BookKeeperError:

@@ -54,7 +54,8 @@ def create_command(
     directory: DirOption = DEFAULT_DIRECTORY,
     out: OutOption = Path(),
     etcd_port: Annotated[
-        int, typer.Option(min=1, max=65534, metavar="PORT", help="etcd uses this port and the next on every machine.")
+        int,
+        typer.Option(min=1, max=65534, metavar="PORT", help="Every machine uses this port and the next two for etcd."),
     ] = 2379,
     restore: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Take over an existing cluster from this metadata backup.")

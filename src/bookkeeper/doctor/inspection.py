@@ -14,11 +14,12 @@ from ..client.placement.usage import outlined_size, replica_sizes, unconfined_ou
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.backup_status import read_backup_summary
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.bookie_records import BookieRecords, cluster_directory
 from ..metadata.ca_status import read_ca_statuses
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
+from ..metadata.profile_list import StoredProfiles
 from ..metadata.rebalance_status import read_status
 from ..metadata.restores import RestoreRecords
 from ..metadata.space import HasQuota
@@ -55,6 +56,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     if isinstance(driver, HasMembers) and isinstance(driver, HasQuota):
         snapshot.members, snapshot.space = await asyncio.gather(driver.check_members(), driver.check_space())
         snapshot.cas = await read_ca_statuses(driver)
+        snapshot.profiles = await StoredProfiles(driver.tree, await cluster_directory(driver)).read()
     snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value

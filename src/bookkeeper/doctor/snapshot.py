@@ -16,6 +16,7 @@ from ..metadata.backup_status import BackupSummary
 from ..metadata.bookie_records import DiskReport, SlowReport
 from ..metadata.ca_status import CaStatus
 from ..metadata.members import Members
+from ..metadata.profile_list import ProfileList
 from ..metadata.rebalance_status import RebalanceStatus
 from ..metadata.restores import HoldStatus
 from ..metadata.space import Space, Usage
@@ -151,6 +152,7 @@ class Snapshot:
     backups: BackupSummary = field(default_factory=BackupSummary)
     cas: dict[str, CaStatus] = field(default_factory=dict)
     """The CA of each machine that has a join file."""
+    profiles: ProfileList = field(default_factory=ProfileList)
     members: Members = field(default_factory=Members)
     space: list[Space] = field(default_factory=list)
     """The database of each etcd member that responds."""

@@ -11,10 +11,11 @@ import logging
 from contextlib import suppress
 from typing import NamedTuple
 
-from ..errors import MetadataError, RecordChanged, RecordExists
+from ..errors import MetadataError, RecordChanged, RecordExists, UnsafeOperationError
 from ..record_format import RecordFormat
 from .api import MetadataDriver
 from .bookie_records import cluster_directory
+from .members import HasNodes
 from .tree import RecordTree
 
 log = logging.getLogger(__name__)
@@ -24,6 +25,9 @@ LISTS_IN_PARTS, CONSUMER_PROTOCOL = 1, 2
 
 DECISION_RECEIPTS = CONSUMER_PROTOCOL
 """The level from which every client stores receipts for its deletions and other decisions."""
+
+PROFILE_ROLES = CONSUMER_PROTOCOL
+"""The level from which native profiles have roles, and can be revoked."""
 
 FORMAT_LEVEL = CONSUMER_PROTOCOL
 """The level of this release's formats."""
@@ -56,6 +60,16 @@ async def raise_format_level(tree: RecordTree, directory: str, level: int = FORM
             await tree.write(path, data, node.version)
             return True
     return False
+
+
+async def require_current_nodes(driver: MetadataDriver) -> None:
+    """Exclude older nodes with join files for good. Raises `UnsafeOperationError` instead while one is running."""
+    if isinstance(driver, HasNodes):
+        if older := sorted(name for name, level in (await driver.running_nodes()).items() if level < PROFILE_ROLES):
+            raise UnsafeOperationError(
+                f"release 0.5.0 still runs on {', '.join(older)}: upgrade every node first. Nothing was changed"
+            )
+        await driver.exclude_older_nodes()
 
 
 async def create_cluster(driver: MetadataDriver) -> bool:

@@ -30,3 +30,14 @@ class HasMembers(Protocol):
 
     async def check_members(self) -> Members:
         """Query every address in the URI. A failure is part of the result, and is not raised."""
+
+
+@runtime_checkable
+class HasNodes(Protocol):
+    """A metadata driver whose store may be run by nodes with join files. Calls raise `MetadataError`."""
+
+    async def running_nodes(self) -> dict[str, int]:
+        """Return the format level of each running node, by machine."""
+
+    async def exclude_older_nodes(self) -> None:
+        """Keep nodes of release 0.5.0 from starting their servers."""

@@ -4,6 +4,8 @@
     tls.key     the node's key and also its chain, so that one rename replaces both
     tls.crt     the chain
 
+It also keeps the issuers of revocable profiles (`security.access`).
+
 The predecessor is trusted only if it was trusted before. No join file, record or backup brings a dropped CA back.
 """
 
@@ -22,9 +24,10 @@ from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.api import MetadataDriver
 from ..metadata.ca_status import CaStatus, is_exclusive_requested, publish_ca_status
 from ..runtime import Runtime
+from ..security.access import ISSUERS_FILE
 from ..security.certificates import names_host
-from ..security.cluster_ca import NODE_NAME, ClusterCa
-from ..security.secret_files import write_secret
+from ..security.cluster_ca import NODE_NAME, ClusterCa, profile_issuers
+from ..security.secret_files import update_secret
 from ..security.stores import Identity, as_pem, is_signed_by, load_identity
 from ..tls_files import TlsFiles
 from .defaults import DAY
@@ -83,11 +86,18 @@ class NodeCertificates:
                 _update(self._files.key, identity.key + identity.chain)
                 log.info("issued a certificate from CA %s, valid until %s", ca.fingerprint, identity.expires.date())
             _update(self._files.certificate, identity.chain)
+            self._keep_issuers(ca, predecessors)
         except OSError as error:
             if remaining <= 0:
                 raise
             self._warn("renew the certificate", error.strerror)  # a full disk must not prevent a start
         self._ca = ca
+
+    def _keep_issuers(self, ca: ClusterCa, predecessors: list[x509.Certificate]) -> None:
+        """A predecessor's issuer can only be kept, because the join file no longer has its key."""
+        path, now = self.path / ISSUERS_FILE, self._runtime.wall_ms() / 1000
+        if not any(each.not_valid_before_utc.timestamp() <= now for each in profile_issuers(path, ca.pem)):
+            update_secret(path, ca.profile_issuer().chain + as_pem(profile_issuers(path, as_pem(predecessors))))
 
     def _trusted(self) -> list[x509.Certificate]:
         try:
@@ -178,6 +188,4 @@ class NodeCertificates:
 
 
 def _update(name: str, data: bytes) -> None:
-    path = Path(name)
-    if not path.exists() or path.read_bytes() != data:
-        write_secret(path, data)
+    update_secret(Path(name), data)

@@ -28,9 +28,11 @@ from .etcd.membership import may_pause
 from .etcd.registry import ACTIVE, REFILLING, RETIRED, RETIRING, STATES, Registry, View
 from .etcd.space import SpaceKeeper
 from .etcd.storage import MemberStorage
+from .gateway.server import Gateway
 from .join_file import JoinFile, loopback_address
 from .members import Members
 from .plan import NodeOptions, Plan
+from .revocations import Revocations
 from .running import NodeSupervisor, run_node
 from .secure_defaults import secure_settings
 from .status import Member
@@ -100,6 +102,10 @@ class _JoinedSupervisor(NodeSupervisor):
     async def run(self) -> int:
         node, keeper = self._node, self._keeper
         space = SpaceKeeper(self._runtime, keeper, Registry(self._runtime, node.join, self._plan.config))
+        revocations = Revocations(self._plan.directory.path, certs := node.certificates.path)
+        gateway = Gateway(self._runtime, str(certs), loopback_address(node.join.host), node.join.etcd_port)
+        self._tasks.spawn(revocations.keep(keeper.host, self._connect), name="revocations")
+        self._tasks.spawn(gateway.run(), name="gateway")
         self._tasks.spawn(keeper.run(), name="etcd")
         self._tasks.spawn(space.run(), name="space")
         self._tasks.spawn(self._obey(), name="state")

@@ -1,6 +1,7 @@
 """Creates, lists and revokes the profiles of a secure cluster.
 
-A native profile is a certificate, which is valid for as long as its CA. Its record serves only for listing:
+A native profile is a certificate. In an upgraded cluster it is revocable, and listed in `metadata.profile_list`. Before
+that, the CA signs it directly, so etcd accepts it for as long as that CA. An *irrevocable* profile has this record:
 
     <namespace>/.profiles/<name>    a JSON object with `"v": 1` and the fingerprint of that CA
 
@@ -10,23 +11,38 @@ password only at login, so a user name is never used again: its ACLs would reviv
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from ..errors import AlreadyExistsError, ConfigurationError, NotFoundError, UnsafeOperationError
+from ..metadata.bookie_records import cluster_directory
+from ..metadata.format_level import PROFILE_ROLES, UPGRADE_COMMAND, read_format_level, require_current_nodes
+from ..metadata.members import HasNodes
+from ..metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..record_format import RecordFormat
+from ..security.access import Role, utc_text
+from ..security.cluster_ca import CA_DAYS
 from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
+from ..streams.names.discovery import find_namespaces
 from ..streams.namespace import Namespace
 from ..streams.topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
 from ..streams.topics.members import read_brokers
-from .ca_replacement import JoinedCluster
+from .ca_replacement import POLL_SECONDS, JoinedCluster
+from .defaults import DAY
 
 DIRECTORY = ".profiles"
 LISTENER = "SASL_SSL"
+
+CONFIRM_SECONDS = 45.0
+"""How long a revocation waits for the running machines."""
+
+MAX_LIST_BYTES = 400_000
+"""Leaves room in the record to revoke every profile."""
 
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,49}"
 _PRINCIPAL = re.compile(rf"User:profile\.({_NAME})\.[0-9a-f]{{8}}")
@@ -48,6 +64,22 @@ class Profile(NamedTuple):
     state: str
     principal: str
     access: str
+    created: str = ""
+    expires: str = ""
+
+    @property
+    def works(self) -> bool:
+        return self.state not in ("revoked", "expired")
+
+
+class Created(NamedTuple):
+    """A new native profile."""
+
+    path: Path
+    certificate: Issued | None
+    """None if it is irrevocable."""
+    earlier: list[Profile]
+    """The files of that name that stay valid."""
 
 
 class Grants(NamedTuple):
@@ -89,12 +121,53 @@ class Profiles:
         self._directory = f"{namespace.path}/{DIRECTORY}"  # backups cover only namespaces
         self._ca = cluster.join.authority()
 
-    async def create_native(self, name: str, out: Path, *, replace: bool) -> list[Path]:
-        files = {out / f"{name}.profile": native_profile(name, self._cluster.join.uri, self._ca)}
-        await self._check_new(name, "native", files, replace)
-        await self._tree.make(path := f"{self._directory}/{name}")
-        await self._tree.write(path, _FORMAT.encode(_Record(self._ca.fingerprint)))
-        return _write(files)
+    async def _stored(self) -> StoredProfiles:
+        return StoredProfiles(self._cluster.driver.tree, await cluster_directory(self._cluster.driver))
+
+    async def _is_upgraded(self) -> bool:
+        driver = self._cluster.driver
+        level = await read_format_level(driver.tree, await cluster_directory(driver))
+        return level >= PROFILE_ROLES or bool(await (await self._stored()).read())  # a restore can lower the level
+
+    async def create_native(
+        self, name: str, out: Path, *, replace: bool, role: str | None = None, seconds: float | None = None
+    ) -> Created:
+        """Write a profile that lasts for `seconds`, or for 0 as long as the CA.
+
+        The role and the lifetime default to those of the profile that it replaces, so that a renewal adds no rights.
+        """
+        path, uri, certificate = out / f"{name}.profile", self._cluster.join.uri, None
+        earlier = await self._check_new(name, "native", [path], replace)
+        if await self._is_upgraded():
+            certificate, data = await self._issue(name, role, seconds, inherits=replace)
+        elif seconds or role not in (None, Role.FULL):
+            raise UnsafeOperationError(
+                f"release 0.5.0 enforces no role or expiry: upgrade all nodes and clients, and run `{UPGRADE_COMMAND}`"
+            )
+        else:
+            data = native_profile(name, uri, self._ca)
+            await self._tree.make(record := f"{self._directory}/{name}")
+            await self._tree.write(record, _FORMAT.encode(_Record(self._ca.fingerprint)))
+        write_secret(path, data)
+        return Created(path, certificate, [each for each in earlier if each.works])
+
+    async def _issue(
+        self, name: str, role: str | None, seconds: float | None, *, inherits: bool
+    ) -> tuple[Issued, bytes]:
+        await require_current_nodes(self._cluster.driver)
+        known = await (stored := await self._stored()).read()
+        if len(FORMAT.encode(known)) > MAX_LIST_BYTES:
+            raise UnsafeOperationError("the list of profiles is full: remove replaced files with `revoke --earlier`")
+        last = known.newest().get(name) if inherits else None
+        role = role or (last.role if last else Role.FULL)
+        if seconds is None and last and last.expires_ms:
+            seconds = max(1, round((last.expires_ms - last.issued_ms) / 1000))
+        issued_ms = known.next_time(name, self._cluster.runtime.wall_ms())
+        identity = self._ca.issue_profile(name, role, issued_ms, seconds / DAY if seconds else CA_DAYS)
+        expires_ms = int(identity.expires.timestamp()) * 1000 if seconds else 0
+        certificate = Issued(name, issued_ms, str(role), self._ca.fingerprint, expires_ms)
+        await stored.merge(ProfileList((certificate,)))
+        return certificate, native_profile(name, self._cluster.join.uri, self._ca, identity, role)
 
     async def create_kafka(self, name: str, grants: Grants, out: Path, *, replace: bool) -> list[Path]:
         """Create a user with its ACLs and files. With `replace`, then revoke the earlier profile of that name."""
@@ -117,10 +190,10 @@ class Profiles:
             )
         return ",".join(servers)
 
-    async def _check_new(self, name: str, kind: str, files: Mapping[Path, bytes], replace: bool) -> list[Profile]:
+    async def _check_new(self, name: str, kind: str, files: Collection[Path], replace: bool) -> list[Profile]:
         """Return the profiles that a new one replaces."""
         await self._cluster.require_same_ca(of_all=False)  # or the client would not trust all machines
-        earlier = [each for each in await self.all() if each.name == name]
+        earlier = [each for each in await self.all() if each.name == name and each.state != "revoked"]
         if other := [each for each in earlier if each.kind != kind]:
             raise AlreadyExistsError(f"{name} is a {other[0].kind} profile: choose another name")
         existing = [f"the profile {name}"] if earlier else [str(path) for path in files if path.exists()]
@@ -130,19 +203,39 @@ class Profiles:
         return earlier
 
     async def all(self) -> list[Profile]:
-        return sorted([*await self._native(), *await self._kafka()])
+        return sorted([*await self._native(), *await self._kafka()], key=lambda each: each.name)
+
+    async def _irrevocable(self) -> dict[str, _Record]:
+        """Return the records by path. Those of all namespaces count, because a certificate is valid in all."""
+        paths = []
+        for namespace in sorted({self._namespace.path, *await find_namespaces(self._tree)}):
+            if listing := await self._tree.children(directory := f"{namespace}/{DIRECTORY}"):
+                paths += [f"{directory}/{name}" for name in listing.names]
+        nodes = zip(paths, await self._tree.get_fresh(paths) if paths else (), strict=True)
+        return {path: record for path, node in nodes if node and (record := _FORMAT.decode_or_none(node.data))}
 
     async def _native(self) -> list[Profile]:
-        if (listing := await self._tree.children(self._directory)) is None or not listing.names:
-            return []
+        """Return a row for each certificate, oldest first."""
         own, found = self._ca.fingerprint, []
         replacing = await self._cluster.machines_where(lambda it: it.ca != own or not it.exclusive, unreported=True)
-        nodes = await self._tree.get_fresh([f"{self._directory}/{name}" for name in listing.names])
-        for name, node in zip(listing.names, nodes, strict=True):
-            if node and (record := _FORMAT.decode_or_none(node.data)):
-                state = "valid" if record.ca == own else "other CA" if replacing else "revoked"
-                found.append(Profile(name, "native", state, "", "" if state == "revoked" else "everything"))
-        return found
+        newest = (known := await (await self._stored()).read()).newest()
+
+        def state_of(ca: str, *, is_newest: bool) -> str:
+            return ("valid" if is_newest else "replaced") if ca == own else "other CA" if replacing else "revoked"
+
+        for path, record in (await self._irrevocable()).items():
+            name = path.rpartition("/")[2]
+            found.append(Profile(name, "native", state_of(record.ca, is_newest=name not in newest), "", "everything"))
+        for each in known.certificates:
+            state = "revoked" if known.is_revoked(each) else state_of(each.ca, is_newest=each == newest[each.name])
+            if state != "revoked" and 0 < each.expires_ms <= self._cluster.runtime.wall_ms():
+                state = "expired"
+            access = "everything" if each.role == Role.FULL else each.role
+            expires = utc_text(each.expires_ms) if each.expires_ms else ""
+            found.append(Profile(each.name, "native", state, "", access, utc_text(each.issued_ms), expires))
+        last = {each.name: each for each in found}
+        shown = (each for each in found if each.works or each is last[each.name])
+        return [each if each.works else each._replace(access="") for each in shown]
 
     async def _kafka(self) -> list[Profile]:
         access: dict[str, list[str]] = {f"User:{each.user}": [] for each in await self._namespace.users.list()}
@@ -154,19 +247,45 @@ class Profiles:
         matches = filter(None, map(_PRINCIPAL.fullmatch, access))
         return [Profile(match[1], "kafka", "valid", match[0], ", ".join(access[match[0]])) for match in matches]
 
-    async def revoke(self, name: str) -> None:
-        """Shut out a Kafka profile, or forget a native one that a new CA has shut out."""
+    async def revoke(self, name: str, *, only_earlier: bool = False) -> list[str] | None:
+        """Shut out all files of a profile, or all but the newest.
+
+        Returns the machines that have not confirmed this, or None for a Kafka profile.
+        """
         if not (found := [each for each in await self.all() if each.name == name]):
             raise NotFoundError(f"there is no profile {name!r}: see `bookkeeper profile list`")
-        if kafka := [each for each in found if each.kind == "kafka"]:
-            await self._remove_users(kafka)
-        elif found[0].state == "revoked":
-            await self._tree.delete(f"{self._directory}/{name}")
-        else:
+        if any(each.kind == "native" and each.works and not each.created for each in found):
+            first = "" if await self._is_upgraded() else f"run `{UPGRADE_COMMAND}` to make new profiles revocable, and "
             raise UnsafeOperationError(
-                f"{name} is a native profile, which only a new CA shuts out: complete `bookkeeper cluster replace-ca`. "
-                "Nothing was changed"
+                f"{name} has a file from before the cluster's upgrade, which only a new CA shuts out: {first}complete "
+                "`bookkeeper cluster replace-ca`. Nothing was changed"
             )
+        if kafka := [each for each in found if each.kind == "kafka"]:
+            if only_earlier:
+                raise ConfigurationError(f"{name} is a Kafka profile, whose earlier files --replace has revoked")
+            await self._remove_users(kafka)
+            if not any(each.kind == "native" and each.works for each in found):
+                return None
+        for path in await self._irrevocable():
+            if path.endswith(f"/{name}"):
+                await self._tree.delete(path)
+        known = await (stored := await self._stored()).read()
+        if (last := known.newest().get(name)) is None:
+            return []
+        until = last.issued_ms - 1 if only_earlier else known.next_time(name, self._cluster.runtime.wall_ms())
+        return await self._spread(stored, ProfileList(revoked={name: until}))
+
+    async def _spread(self, stored: StoredProfiles, change: ProfileList) -> list[str]:
+        """Store a change, and wait until the running machines have a durable copy. Return those that have none."""
+        driver, now = self._cluster.driver, self._cluster.runtime.now
+        assert isinstance(driver, HasNodes)
+        deadline = now() + CONFIRM_SECONDS
+        while True:
+            known, running = await stored.merge(change), await driver.running_nodes()
+            waiting = await stored.unconfirmed(sorted(self._cluster.machines), known)
+            await asyncio.sleep(POLL_SECONDS)  # also lets the servers reload
+            if running.keys().isdisjoint(waiting) or now() >= deadline:
+                return waiting
 
     async def _remove_users(self, profiles: Sequence[Profile]) -> None:
         """Delete each user last, so that an interrupted revocation stays listed."""

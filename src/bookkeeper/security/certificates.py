@@ -37,8 +37,11 @@ class Authority:
 
 def new_ca(name: str, days: float) -> Identity:
     """Create a self-signed CA. A random suffix makes its name unique."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name} {secrets.token_hex(4)}")])
+    return self_signed_ca(f"{name} {secrets.token_hex(4)}", ec.generate_private_key(ec.SECP256R1()), days)
+
+
+def self_signed_ca(name: str, key: ec.EllipticCurvePrivateKey, days: float) -> Identity:
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     return Identity(key, [_sign(_builder(subject, key.public_key(), days, ca=True), subject, key)])
 
 
@@ -48,12 +51,19 @@ def certify_ca(ca: Identity, other: x509.Certificate, days: float) -> x509.Certi
 
 
 def issue(
-    ca: Identity, name: str, *, hosts: Sequence[str], role: str | None, days: float, server: bool = True
+    ca: Identity,
+    name: str,
+    *,
+    hosts: Sequence[str],
+    role: str | None,
+    days: float,
+    server: bool = True,
+    attributes: Sequence[x509.NameAttribute[str]] = (),
 ) -> Identity:
     """Create a key and a certificate for a client, which with `server` can also serve."""
     key = ec.generate_private_key(ec.SECP256R1())
     units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"0:{role}")] if role else []
-    subject = x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    subject = x509.Name([*units, *attributes, x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH])
     builder = _builder(subject, key.public_key(), days, ca=False).add_extension(usage, critical=False)
     if hosts:

@@ -7,19 +7,23 @@ Nothing leads the other way: a process that trusts only the new CA refuses all t
 
 from __future__ import annotations
 
+import hmac
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
 
 from ..errors import ConfigurationError
 from ..tls_files import TlsFiles
-from .certificates import LOOPBACK, certify_ca, issue, new_ca
+from .access import ISSUER_PREFIX, Holder
+from .certificates import LOOPBACK, certify_ca, issue, new_ca, self_signed_ca
 from .secret_files import write_secret
 from .stores import Identity, is_signed_by
 
@@ -35,6 +39,33 @@ MAX_BRIDGES = 4
 
 def fingerprint(certificate: x509.Certificate) -> str:
     return certificate.fingerprint(hashes.SHA256()).hex()[:32]
+
+
+def _attribute(name: x509.Name, oid: x509.ObjectIdentifier = NameOID.COMMON_NAME) -> str:
+    return "".join(str(each.value) for each in name.get_attributes_for_oid(oid))
+
+
+def profile_issuers(path: str | Path, trusted: bytes) -> list[x509.Certificate]:
+    """Return the issuers in a file that belong to the CAs in `trusted`, so that an issuer is dropped with its CA."""
+    with suppress(OSError, ValueError, x509.InvalidVersion):
+        issuers = x509.load_pem_x509_certificates(Path(path).read_bytes())
+        names = {ISSUER_PREFIX + fingerprint(each) for each in x509.load_pem_x509_certificates(trusted)}
+        return [each for each in issuers if _attribute(each.subject) in names]
+    return []
+
+
+def own_holder(identity: Identity) -> Holder | None:
+    """Return what servers will read from a certificate, or None unless it belongs to a revocable profile."""
+    leaf = identity.certificates[0]
+    if not (issuer := _attribute(leaf.issuer)).startswith(ISSUER_PREFIX):
+        return None
+    return Holder(
+        _attribute(leaf.subject).removeprefix("client "),
+        _attribute(leaf.subject, NameOID.TITLE),
+        int(_attribute(leaf.subject, NameOID.SERIAL_NUMBER)),
+        int(identity.expires.timestamp()) * 1000,
+        issuer.removeprefix(ISSUER_PREFIX),
+    )
 
 
 @dataclass(frozen=True)
@@ -109,6 +140,23 @@ class ClusterCa:
         """
         leaf = issue(self._identity, f"client {name}", hosts=(), role="client", days=days, server=False)
         return Identity(leaf.private_key, [*leaf.certificates, *self._bridges[:1]])
+
+    def profile_issuer(self) -> Identity:
+        """Return the issuer of revocable profiles. No chain leads from it to this CA.
+
+        Its key is derived from the CA's, so every join file yields the same one.
+        """
+        key = self._identity.private_key
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        digest = hmac.digest(key.private_numbers().private_value.to_bytes(32), b"profile issuer", "sha256")
+        derived = ec.derive_private_key(int.from_bytes(digest) // 2 + 1, ec.SECP256R1())  # below the curve's order
+        return self_signed_ca(ISSUER_PREFIX + self.fingerprint, derived, CA_DAYS)
+
+    def issue_profile(self, name: str, role: str, issued_ms: int, days: float = CA_DAYS) -> Identity:
+        """Issue the certificate of a revocable profile."""
+        more = [x509.NameAttribute(NameOID.TITLE, str(role)), x509.NameAttribute(NameOID.SERIAL_NUMBER, str(issued_ms))]
+        issuer = self.profile_issuer()
+        return issue(issuer, f"client {name}", hosts=(), role="client", days=days, server=False, attributes=more)
 
     @contextmanager
     def client_settings(self) -> Iterator[dict[str, str]]:

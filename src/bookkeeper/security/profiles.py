@@ -12,10 +12,12 @@ from ..config import StoreSettings
 from ..errors import ConfigurationError
 from ..properties import escape, read_text
 from ..tls_files import PROFILE_HEADER
+from .access import ACCESS, Role
 from .secret_files import require_private
 
 if TYPE_CHECKING:
     from .cluster_ca import ClusterCa
+    from .stores import Identity
 
 log = logging.getLogger(__name__)
 
@@ -24,10 +26,12 @@ S = TypeVar("S", bound=StoreSettings)
 ProfilePath = str | os.PathLike[str]
 
 
-def native_profile(name: str, uri: str, ca: ClusterCa) -> bytes:
-    """Return a profile with a new key. Tools such as curl can also use it as a PEM file."""
-    identity = ca.issue_client(name)
-    notice = f"# {name}: a secret that gives full access to the cluster's data. Further settings may be added."
+def native_profile(
+    name: str, uri: str, ca: ClusterCa, identity: Identity | None = None, role: str = Role.FULL
+) -> bytes:
+    """Return a profile, by default an irrevocable one with a new key. Tools such as curl can use it as a PEM file."""
+    identity = identity or ca.issue_client(name)
+    notice = f"# {name}: a secret that gives {ACCESS[role]}. Further settings may be added."
     text = f"{PROFILE_HEADER}\n{notice}\nmetadataServiceUri={escape(uri)}\n\n"
     return text.encode() + identity.key + identity.chain + ca.pem
 

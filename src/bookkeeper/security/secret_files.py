@@ -67,6 +67,12 @@ def write_secret(path: Path, data: bytes, *, replace: bool = True) -> None:
         os.close(directory)
 
 
+def update_secret(path: Path, data: bytes) -> None:
+    """Like `write_secret`, but leave a file alone that has this content."""
+    if not path.exists() or path.read_bytes() != data:
+        write_secret(path, data)
+
+
 def require_private(path: str | Path, what: str) -> None:
     """Raise `ConfigurationError` if other users have access to a file.
 

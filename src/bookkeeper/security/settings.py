@@ -11,6 +11,7 @@ from typing import Any, cast
 from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
 from ..tls_files import TLS_FACTORY
+from .access import issuers_path
 from .providers import BookieAuthProvider, ClientAuthProvider, RoleProvider, SaslBookieProvider, SaslClientProvider
 from .tls import TlsContext, TlsOptions
 
@@ -32,7 +33,9 @@ class BookieSecurity:
             _require(options.key_store, "tlsProviderFactoryClass", "tlsKeyStore")
             if config.tlsClientAuthentication:
                 _require(options.trust_store, "tlsClientAuthentication", "tlsTrustStore")
-                options = replace(options, require_client_certificate=True)
+                options = replace(
+                    options, require_client_certificate=True, profile_issuers=issuers_path(config.certsDir)
+                )
             else:
                 options = replace(options, trust_store=None)
             self.tls = TlsContext(options, server=True)

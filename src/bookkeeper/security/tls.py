@@ -11,9 +11,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ..errors import ConfigurationError
+from .access import ISSUER_PREFIX, Holder
 from .secret_files import secret
 
 if TYPE_CHECKING:
@@ -61,6 +62,8 @@ class TlsOptions:
     """Verify a client's certificate if it has one, but also accept clients without."""
     refresh_seconds: float = 0
     """Minimum interval between checks for changed files; 0 disables reloading."""
+    profile_issuers: str | None = None
+    """A file with the issuers of revocable profiles, which may be missing. The server must then use `Admission`."""
 
     def identity(self) -> Identity | None:
         """Read the key store, if there is one. Raises `ConfigurationError`."""
@@ -75,14 +78,16 @@ class TlsOptions:
         """Read the trust store as PEM, if there is one. Raises `ConfigurationError`."""
         if not self.trust_store:
             return None
-        from .stores import load_trusted
+        from .cluster_ca import profile_issuers
+        from .stores import as_pem, load_trusted
 
-        return load_trusted(self.trust_store, secret(self.trust_store_password, self.trust_store_password_path))
+        cas = load_trusted(self.trust_store, secret(self.trust_store_password, self.trust_store_password_path))
+        return cas + as_pem(profile_issuers(self.profile_issuers, cas)) if self.profile_issuers else cas
 
     def file_versions(self) -> list[tuple[int, ...]]:
         """A value that changes whenever one of the files does."""
         passwords = (self.key_store_password_path, self.trust_store_password_path)
-        paths = (self.key_store, self.certificate, self.trust_store, *passwords)
+        paths = (self.key_store, self.certificate, self.trust_store, self.profile_issuers, *passwords)
         return [file_version(path) for path in paths if path]
 
 
@@ -104,7 +109,7 @@ class TlsContext:
         self._now = now
         self._checked_at = now()
         self._versions = options.file_versions()  # before reading, so that a concurrent change is noticed
-        self._context, self._expiries = _build(options, server)
+        self._context, self._expiries, self._holder = _build(options, server)
         self._withdrawals = 0
 
     def current(self) -> ssl.SSLContext:
@@ -114,7 +119,7 @@ class TlsContext:
             versions = self.options.file_versions()
             if versions != self._versions:
                 try:
-                    context, self._expiries = _build(self.options, self._server)
+                    context, self._expiries, self._holder = _build(self.options, self._server)
                 except ConfigurationError as error:
                     log.warning("keeping the previous TLS certificates: %s", error)
                 else:
@@ -122,6 +127,16 @@ class TlsContext:
                     self._context, self._versions = context, versions
                     log.info("reloaded the TLS certificates")
         return self._context
+
+    def holder(self) -> Holder | None:
+        """Return this side's profile in the latest result of `current`, if it is a revocable one."""
+        return self._holder
+
+    def profile_cas(self) -> set[str]:
+        """Return the fingerprints of the CAs whose revocable profiles are trusted."""
+        trusted: list[Any] = self.current().get_ca_certs()
+        names = (value for each in trusted for part in each["subject"] for _, value in part)
+        return {name.removeprefix(ISSUER_PREFIX) for name in names if name.startswith(ISSUER_PREFIX)}
 
     def withdrawals(self) -> int:
         """Return how many reloads have removed a CA. Earlier connections may belong to peers that are now refused."""
@@ -159,7 +174,7 @@ async def presented_expiry(client: TlsContext, host: str, port: int, timeout: fl
     return int(ssl.cert_time_to_seconds(certificate["notAfter"])) * 1000 if certificate else None
 
 
-def _build(options: TlsOptions, server: bool) -> tuple[ssl.SSLContext, dict[str, int]]:
+def _build(options: TlsOptions, server: bool) -> tuple[ssl.SSLContext, dict[str, int], Holder | None]:
     identity, trusted = options.identity(), options.trusted()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
@@ -189,12 +204,15 @@ def _build(options: TlsOptions, server: bool) -> tuple[ssl.SSLContext, dict[str,
         raise ConfigurationError(f"cannot use {stores}: {describe(error)}") from None
     if identity is not None and identity.expires.timestamp() < time.time():
         log.warning("the certificate for %s expired at %s: peers will reject it", options.key_store, identity.expires)
-    times = {}
+    times, holder = {}, None
     if identity is not None:
+        from .cluster_ca import own_holder
+
+        holder = own_holder(identity)
         times[options.trust_store] = identity.issuer_expires(trusted) if trusted else None
         own = options.certificate or options.key_store
         times[own] = min(filter(None, (identity.chain_expires, times.get(own))))
-    return context, {path: int(when.timestamp() * 1000) for path, when in times.items() if path and when}
+    return context, {path: int(when.timestamp() * 1000) for path, when in times.items() if path and when}, holder
 
 
 def _restrict(context: ssl.SSLContext, options: TlsOptions) -> None:

@@ -1,7 +1,7 @@
 """Authentication and roles of HTTP requests (spec safety §9, SEC-40).
 
 Every configured mechanism must pass. A client certificate admits a caller, and a bearer token gives it a role. Without
-token files, every admitted caller is an administrator, as in Java.
+token files, every admitted caller is an administrator, as in Java. A native profile's role limits it further.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from dataclasses import replace
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Runtime
+from ..security.access import NOT_READY, Admission, Role
 from .messages import Reply, Request, text
 
 log = logging.getLogger(__name__)
@@ -83,6 +84,7 @@ class Authenticator:
         self._read_only = TokenFile(runtime, "httpServerReadOnlyTokenPath", read_only) if read_only else None
         self.needs_certificate = config.httpServerTlsEnable and config.httpServerTlsClientAuthentication
         self.needs_token = bool(admin or read_only)
+        self._admission = Admission(runtime, config.certsDir)
 
     def read_only_token(self) -> str | None:
         """The token that this process presents to other servers of the cluster."""
@@ -96,6 +98,8 @@ class Authenticator:
         """The response to a request that is not allowed, else None."""
         if self.needs_certificate and not request.has_certificate:
             return text("a client certificate is required\n", 403)
+        if refusal := profile_refusal(self._admission, request):
+            return refusal
         if not self.needs_token:
             return None
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
@@ -106,6 +110,17 @@ class Authenticator:
         if self._read_only and self._read_only.accepts(token.strip()):
             return text("this token is read-only; the request needs an admin token\n", 403) if needs_admin else None
         return _challenge("the token is not valid\n")
+
+
+def profile_refusal(admission: Admission, request: Request) -> Reply | None:
+    """Return the response to a request that its profile does not allow, else None."""
+    if (holder := request.holder) is None:
+        return None
+    if reason := admission.refusal(holder):
+        return text(f"{reason}\n", 503 if reason == NOT_READY else 403)
+    if holder.role == Role.FULL or (holder.role, request.method, request.path) == (Role.METRICS, "GET", "/metrics"):
+        return None
+    return text(holder.cannot(f"{request.method} {request.path}\n"), 403)
 
 
 def _challenge(message: str) -> Reply:

@@ -15,6 +15,7 @@ from typing import Any, cast
 import h11
 
 from ..errors import BookKeeperError
+from ..security.access import holder_of
 from .messages import BadBodyError, Handler, Reply, request_of, text
 
 log = logging.getLogger(__name__)
@@ -135,8 +136,9 @@ class AdminConnection(asyncio.Protocol):
         except BadBodyError as error:
             reply = text(str(error), 400)
         else:
-            certified = self._transport is not None and bool(self._transport.get_extra_info("peercert"))
-            reply = await self._answer(replace(request, headers=headers, peer=self._peer, has_certificate=certified))
+            certificate = self._transport.get_extra_info("peercert") if self._transport is not None else None
+            request = replace(request, has_certificate=bool(certificate), holder=holder_of(certificate))
+            reply = await self._answer(replace(request, headers=headers, peer=self._peer))
         self._send(reply, with_body=method != "HEAD")
         await self._writable.wait()
         self.serving = None

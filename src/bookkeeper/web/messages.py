@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qsl
 
+from ..security.access import Holder
+
 FORM = "application/x-www-form-urlencoded"
 JSON = "application/json"
 
@@ -41,6 +43,8 @@ class Request:
     """The client's address."""
     has_certificate: bool = False
     """Whether the client presented a trusted certificate."""
+    holder: Holder | None = None
+    """Set if that certificate belongs to a revocable profile."""
 
     def integer(self, name: str, default: int = 0, *, minimum: int = 0) -> int:
         """Parse a parameter as a signed 64-bit integer. Raises `BadBodyError`."""

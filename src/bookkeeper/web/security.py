@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Runtime
+from ..security.access import issuers_path
 from ..security.tls import TlsContext, TlsOptions
 from ..types import is_loopback
 from .auth import Authenticator
@@ -67,6 +68,7 @@ def tls_context(config: ServerConfiguration, *, server: bool) -> TlsContext:
         ciphers=tuple(config.tlsEnabledCipherSuites or ()),
         request_client_certificate=config.httpServerTlsClientAuthentication,
         refresh_seconds=config.tlsCertFilesRefreshDurationSeconds,
+        profile_issuers=issuers_path(config.certsDir) if server else None,
     )
     try:
         return TlsContext(options, server=server)

@@ -26,6 +26,7 @@ WITHOUT_COMMAND = {
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "etcd-plaintext-peers", "etcd-certificate-expiry",  # tests/integration/test_external_etcd.py follows their advice
     "ca-replacement",
+    "profile-expiry",  # tests/integration/test_roles.py follows its advice
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "space-held", "space-unreclaimed",  # tests/broker/test_space.py follows the commands of each holder

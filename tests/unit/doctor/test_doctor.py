@@ -35,6 +35,7 @@ from bookkeeper.metadata.bookie_records import DiskReport, SlowReport
 from bookkeeper.metadata.ca_status import CaStatus
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.members import Members
+from bookkeeper.metadata.profile_list import Issued, ProfileList
 from bookkeeper.metadata.rebalance_status import RebalanceStatus
 from bookkeeper.metadata.restores import Hold, HoldStatus
 from bookkeeper.metadata.space import Space
@@ -200,6 +201,10 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "etcd-alarm": (replace(SOUND, space=[Space("a", 1, 1, 100, alarms=("CORRUPT",))]), Severity.DANGER),
     "etcd-plaintext-peers": (replace(SOUND, members=Members(plaintext_peers=("http://e:2380",))), Severity.WARNING),
     "etcd-certificate-expiry": (replace(SOUND, members=Members(expiries={"e:2379": 101 * DAY_MS})), Severity.WARNING),
+    "profile-expiry": (
+        replace(SOUND, cas={"b0": CaStatus("f0", True)}, profiles=ProfileList((Issued("app", 1, "read", "f0", 2),))),
+        Severity.WARNING,
+    ),
     "ca-replacement": (replace(SOUND, cas={"b0": CaStatus("f0", False)}), Severity.NOTE),
     "etcd-one-member": (replace(SOUND, members=Members(1, is_run_by_nodes=True)), Severity.WARNING),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),

@@ -35,6 +35,7 @@ from ...metadata.formats.backup import (
     Mark,
     TreeNode,
 )
+from ...metadata.profile_list import StoredProfiles
 from ...metadata.restores import RestoreRecords
 from ...metadata.scan import StoredLedger
 from ...metadata.walking import AT_ONCE, concurrently
@@ -97,6 +98,7 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
         recovery_delay=delay,
         bookie_mapping=await _bookie_mapping(driver),
         format_level=await read_format_level(driver.tree, directory),
+        profiles=await StoredProfiles(driver.tree, directory).read(),
         machines={bookie: each.machine for bookie, each in machines.items() if each.machine},
         next_id=await driver.restores.next_id(),
     )

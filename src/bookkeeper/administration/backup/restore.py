@@ -20,6 +20,7 @@ from ...metadata.bookie_records import BookieRecords, directory_of
 from ...metadata.format_level import raise_format_level
 from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
 from ...metadata.identity import RESTORING
+from ...metadata.profile_list import StoredProfiles
 from ...metadata.restores import Hold, RestoreRecords
 from ...metadata.roll_forward import BASELINE, FOUND, RollForwardState
 from ...metadata.walking import AT_ONCE, concurrently
@@ -175,6 +176,8 @@ async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None
                 await repair.set_lost_bookie_recovery_delay(line.recovery_delay)
             if line.format_level:
                 await raise_format_level(driver.tree, directory_of(driver, backup.instance_id), line.format_level)
+            if line.profiles:
+                await StoredProfiles(driver.tree, directory_of(driver, backup.instance_id)).merge(line.profiles)
             records = BookieRecords(driver, directory_of(driver, backup.instance_id))
             for bookie, machine in line.machines.items():
                 await records.publish_machine(parse_bookie_id(bookie), machine)

@@ -21,6 +21,7 @@ from ...errors import ProtocolError
 from ...protocol import large_frames
 from ...protocol.frames import LENGTH_SIZE, FrameSplitter
 from ...runtime import Piece, TimerHandle
+from ...security.access import Holder, Role
 from ..log_rate import LogRate
 from .context import Context
 from .gathering import MAX_SECONDS, Gathering
@@ -78,7 +79,9 @@ class Connection(asyncio.Protocol):
     peer: Peer
     name: str
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, holder: Holder | None = None) -> None:
+        self.holder = holder
+        self.may_write = holder is None or holder.role == Role.FULL
         self._server = server
         self._limits = server.limits
         self._scheduler = server.scheduler

@@ -1,6 +1,6 @@
 """Negotiates TLS and authenticates a client before its requests are served (spec wire-protocol §7).
 
-A `Connection` is created only for an accepted peer, so no request handler needs a check. The stages run in this
+A `Connection` is created only for an accepted peer, and knows whether that may only read. The stages run in this
 order and never repeat:
 
 1. *TLS*, if the first request is START_TLS. Java's SASL client sends its first AUTH in plaintext just before or after
@@ -9,8 +9,8 @@ order and never repeat:
 2. *Authentication*, if an authentication provider is configured. Each AUTH request is one step of the exchange, until
    the provider names a principal. Other requests get the status EUA (unauthorized).
 
-A peer is denied if it lacks required TLS or the provider refuses to start. All its requests then get EUA, and AUTH
-responses include the reason. A later START_TLS closes the connection.
+A peer is denied if it lacks required TLS, its profile is refused, or the provider refuses to start. All its requests
+then get EUA, and AUTH responses include the reason. A later START_TLS closes the connection.
 
 Handshakes have their own share of the file descriptors, so they cannot evict accepted connections.
 """
@@ -30,6 +30,7 @@ from ...protocol.frames import LENGTH_SIZE, version_of
 from ...protocol.large_frames import ENOUGH_TO_JUDGE
 from ...protocol.messages import V2, V3, Status
 from ...runtime import Runtime, TaskScope
+from ...security.access import NOT_READY, Admission, Holder, Role, holder_of
 from ...security.handshake import MAX_FRAME_BYTES, MAX_ROUNDS, HandshakeStream, ProviderThreads, printable
 from ...security.sasl import ServerMechanism
 from ...security.settings import BookieSecurity
@@ -51,6 +52,9 @@ OVERTAKEN_SECONDS = 0.25
 """How long an opening AUTH waits for START_TLS. A busy Java client sends the two in either order, and would continue in
 plaintext after a response."""
 
+CATCH_UP_SECONDS = 0.2
+"""The interval at which a profile's handshake checks whether the node has read the revocations."""
+
 TLS_RECORD = b"\x16"
 """The first byte of a TLS ClientHello. No valid frame starts with it, as the length would exceed every limit."""
 
@@ -65,12 +69,13 @@ class Handshakes:
         config: ServerConfiguration,
         stats: BookieStats,
         security: BookieSecurity,
-        connection: Callable[[], asyncio.Protocol],
+        connection: Callable[[Holder | None], asyncio.Protocol],
     ) -> None:
         self.config = config
         self.stats = stats
         self.security = security
         self.connection = connection
+        self.admission = Admission(runtime, config.certsDir)
         self.threads = ProviderThreads(runtime)
         self.limit = min(config.maxPendingHandshakes, max(8, connection_limit(config, runtime.open_files_limit()) // 4))
         self.pending = 0
@@ -156,6 +161,8 @@ class Handshake(HandshakeStream):
             await self._upgrade(await self._request())
         if security.tls_required and not self.encrypted:
             await self._deny("TLS is required: set tlsProviderFactoryClass on the client")
+        if holder := holder_of(self.peer(self.host).certificate):
+            await self._admit(holder)
         if security.provider is not None:
             try:
                 outcome = await self._shared.threads.run(security.provider.start, self.peer(self.host))
@@ -168,8 +175,15 @@ class Handshake(HandshakeStream):
             log.debug("accepted %r from %s", outcome, self.host)
         if self._early is not None:
             self.write(self._early.auth_response(Status.EOK, AUTH_DISABLED_PLUGIN, b""))
-        self.hand_over(self._shared.connection())
+        self.hand_over(self._shared.connection(holder))
         self.accepted = True
+
+    async def _admit(self, holder: Holder) -> None:
+        """Wait for a node that has not caught up, until the handshake times out. A denial would not be retried."""
+        while (reason := self._shared.admission.refusal(holder)) == NOT_READY:  # noqa: ASYNC110  (it is a file)
+            await asyncio.sleep(CATCH_UP_SECONDS)
+        if reason or holder.role not in (Role.FULL, Role.READ):
+            await self._deny(reason or holder.cannot("use bookies"))
 
     async def _wants_tls(self) -> bool:
         """Return whether the client asks for TLS, after saving an AUTH that has overtaken its START_TLS."""

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
+from ...errors import ProtocolError
 from ...protocol import messages as m
 from ...protocol import push
 from ...protocol.auth import AUTH_DISABLED_PLUGIN
@@ -25,6 +27,7 @@ from .handshake import Handshake, Handshakes
 from .journaled import JournalPath
 from .limits import Limits
 from .plain_reads import PlainReads
+from .read_only import only_reads
 from .reads import ReadPath
 from .scheduler import Scheduler
 from .subscriptions import Subscriptions
@@ -78,7 +81,7 @@ class RequestService:
         """Execute frames in order until about `deadline`. Returns the number executed. Raises `ProtocolError`."""
         done = 0
         while done < len(frames):
-            if (adds := decode_adds(frames, done, done + MAX_BATCH)) is not None:
+            if connection.may_write and (adds := decode_adds(frames, done, done + MAX_BATCH)) is not None:
                 self.adds.handle(connection, adds, started)
                 done += len(adds)
             elif connection.pushes and push.is_extension(frames[done]):
@@ -97,6 +100,8 @@ class RequestService:
 
     def _dispatch(self, connection: Connection, call: Call[Any]) -> None:
         match call.request:
+            case request if not (connection.may_write or only_reads(request)):
+                connection.send(call.status_response(Status.EUA))
             case m.AuthRequest(payload=payload):  # any handshake is already complete (spec wire-protocol §7.2)
                 identity = self.identity if payload == QUESTION else b""
                 extensions = call.request.extensions and call.request.extensions & push.EXTENSION
@@ -117,6 +122,8 @@ class RequestService:
 
     def _dispatch_extension(self, connection: Connection, request: push.ToBookie) -> None:
         match request:
+            case _ if not (connection.may_write or only_reads(request)):
+                raise ProtocolError("its profile may only read")
             case push.LacNotice():
                 self._subscriptions.notice(request)
             case push.Credit():
@@ -143,7 +150,7 @@ class RequestService:
         config, limits = self.context.config, self.limits
         security.warn(config)
         if security.tls is not None or security.provider is not None:
-            self.handshakes = Handshakes(self.runtime, config, self.context.stats, security, lambda: Connection(self))
+            self.handshakes = Handshakes(self.runtime, config, self.context.stats, security, partial(Connection, self))
             limits.set_open_files(self.runtime.open_files_limit() - self.handshakes.limit)
         if limits.max_connections < config.maxConnections:
             log.info(
@@ -190,6 +197,8 @@ class RequestService:
             self.limits.without_idle.clear()
             for connection in self.connections():
                 connection.check_timeouts(interval)
+                if connection.holder and self.handshakes and self.handshakes.admission.refusal(connection.holder):
+                    connection.abort(f"the profile {connection.holder.name} is no longer admitted")
 
     # --- lifecycle ---
 

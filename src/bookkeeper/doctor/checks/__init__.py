@@ -31,6 +31,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     tls.etcd_certificate_expiry,
     tls.etcd_plaintext_peers,
     tls.ca_replacement,
+    tls.profile_expiry,
     bookies.too_few_bookies,
     machines.too_few_machines,
     disks.refilling,

@@ -1,4 +1,4 @@
-"""Checks of etcd's TLS, and of a replacement of the cluster's CA."""
+"""Checks of etcd's TLS, of a replacement of the cluster's CA, and of its profiles."""
 
 from __future__ import annotations
 
@@ -46,4 +46,26 @@ def ca_replacement(snapshot: Snapshot) -> Finding | None:
         Severity.NOTE,
         f"a replacement of the CA has begun on {', '.join(both)}, but old join files and profiles still work",
         "complete the steps of docs/operate/replace-ca.md",
+    )
+
+
+def profile_expiry(snapshot: Snapshot) -> Finding | None:
+    profiles, cas = snapshot.profiles, {each.ca for each in snapshot.cas.values()}
+    left = {
+        name: seconds
+        for name, each in profiles.newest().items()
+        if each.expires_ms and each.ca in cas and not profiles.is_revoked(each)
+        if (seconds := (each.expires_ms - snapshot.now_ms) / 1000) < CERTIFICATE_WARNING_SECONDS
+    }
+    if not left:
+        return None
+    return Finding(
+        "profile-expiry",
+        Severity.WARNING,
+        "; ".join(
+            f"the profile {name} {f'expires in {duration(seconds)}' if seconds > 0 else 'has expired'}"
+            for name, seconds in left.items()
+        ),
+        "renew each with `bookkeeper profile create NAME --replace`, and give its client the new file. If it is no "
+        "longer needed, run `bookkeeper profile revoke NAME`",
     )

@@ -19,7 +19,8 @@ from grpclib.exceptions import GRPCError
 
 from ...errors import ConfigurationError, MetadataError, RecordTooLarge, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope
-from ..records.store import StoreRefused
+from ...security.access import REFUSAL_PREFIX, Holder
+from ..records.store import RoleRefused, StoreRefused
 from .messages import AUTHENTICATE, Fields, Method
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 DEFAULT_PORT = 2379
+
+GATEWAY_OFFSET = 2
+"""A revocable profile connects this many ports above a member's address, to the gateway of its node."""
+
 MAX_METRICS_BYTES = 4 << 20
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
 _DENIED = ("permission denied", "authentication failed", "user name is empty")
@@ -43,7 +48,7 @@ class QuotaExceeded(StoreRefused):
     """etcd's database is full. The write that filled it may have been applied."""
 
 
-class _AbortingChannel(Channel):
+class AbortingChannel(Channel):
     """A channel that closes its socket at once. A TLS shutdown waits for the member, and can outlast the event loop."""
 
     def close(self) -> None:
@@ -59,6 +64,7 @@ class Connection:
     """
 
     def __init__(self, hosts: Sequence[str], runtime: Runtime, conf: Mapping[str, Any], timeout: float) -> None:
+        self._runtime = runtime
         self._hosts = hosts
         self._index = runtime.random("etcd-endpoint").randrange(len(hosts))
         self._timeout = timeout
@@ -142,6 +148,8 @@ class Connection:
             raise refusal
         reason = f"etcd at {host}: {self._describe(error)}"
         self._fail_over(channel, reason)
+        if self._holder and (expiry := self._holder.expiry(self._runtime.wall_ms())):  # grpclib drops the TLS alert
+            raise AccessDenied(expiry, maybe_applied=write and sent)
         raise ServiceUnavailable(reason, maybe_applied=write and sent)
 
     @property
@@ -190,8 +198,13 @@ class Connection:
         self._switch(self._hosts.index(host))
         return True
 
+    @property
+    def _holder(self) -> Holder | None:
+        return self.tls.holder() if self.tls else None
+
     def _address(self) -> tuple[str, int]:
-        return split_address(self.host)
+        host, port = split_address(self.host)
+        return host, port + GATEWAY_OFFSET if self._holder else port
 
     def _current(self) -> Channel:
         if self._tasks.closed:
@@ -204,7 +217,7 @@ class Connection:
         context = self.tls.current() if self.tls else None
         if context is not None:
             context.set_alpn_protocols(["h2"])
-        return _AbortingChannel(*self._address(), ssl=context)
+        return AbortingChannel(*self._address(), ssl=context)
 
     def _fail_over(self, channel: Channel, reason: str) -> None:
         if channel is self._channel and not self._tasks.closed:
@@ -242,6 +255,8 @@ class Connection:
 
         etcd's API identifies errors only by their text.
         """
+        if (reason := error.message or "").startswith(REFUSAL_PREFIX):
+            return RoleRefused(reason) if error.status is Status.PERMISSION_DENIED else AccessDenied(reason)
         text = f"etcd at {host}: {error.message}"
         if "database space exceeded" in text:
             remedy = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
@@ -269,8 +284,12 @@ class Connection:
             return text
         text = str(error) or type(error).__name__
         if isinstance(error, ConnectionRefusedError | TimeoutError):
+            if self._holder:
+                return f"{text}; check that the node is running, and its port {self._address()[1]} reachable from here"
             return f"{text}; check that etcd is running and reachable from here"
         hint = "check etcdCaFile, etcdCertFile and etcdKeyFile" if self.tls else "check whether etcd requires TLS"
+        if self.tls and self.tls.options.key_store and self.tls.options.key_store == self.tls.options.trust_store:
+            hint = "ask for a new profile: the cluster's CA may have been replaced"
         return f"{text} (if this persists, {hint})"
 
 

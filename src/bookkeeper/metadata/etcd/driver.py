@@ -20,6 +20,7 @@ from .ids import EtcdIds, EtcdRestores
 from .keys import Keys
 from .locality import Locality
 from .members import PROBE_SECONDS, MemberProbe
+from .nodes import exclude_older_nodes, running_nodes
 from .space import estimate_usage
 from .store import EtcdStore
 
@@ -89,6 +90,12 @@ class EtcdDriver(RecordDriver):
     async def check_members(self) -> Members:
         members = await self._members.check(self._link.pin.instance_id)
         return replace(members, is_run_by_nodes=self._follower.is_following)
+
+    async def running_nodes(self) -> dict[str, int]:
+        return await self._link.retry("nodes.list", partial(running_nodes, self._store.connection))
+
+    async def exclude_older_nodes(self) -> None:
+        await self._link.retry("nodes.exclude", partial(exclude_older_nodes, self._store.connection))
 
     async def check_space(self) -> list[Space]:
         return await self._members.space()

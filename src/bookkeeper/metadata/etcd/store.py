@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff
-from ..records.store import CredentialsRefused, RecordStore, StoreRefused, Table, Transaction
+from ..records.store import CredentialsRefused, RecordStore, RoleRefused, StoreRefused, Table, Transaction
 from .commit import MAX_OPERATIONS, Commit
 from .connection import AccessDenied, Connection, QuotaExceeded
 from .keys import Keys, Span
@@ -111,7 +111,7 @@ class EtcdStore(RecordStore):
     async def open(self, *, create: bool = False) -> None:  # noqa: ARG002
         try:
             await self.connection.call(RANGE, {"key": self.layout.instance_id}, timeout=self._lease_timeout)
-        except AccessDenied as error:
+        except (AccessDenied, RoleRefused) as error:
             raise CredentialsRefused(str(error)) from None
         self._tasks.spawn(self._watches.run(), name="watches")
 

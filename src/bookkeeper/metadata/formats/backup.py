@@ -12,6 +12,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSeriali
 
 from ...errors import MetadataError
 from ...types import MAX_LEDGER_ID
+from ..profile_list import ProfileList
 from ..values import LedgerLayout
 
 VERSION = 1
@@ -62,6 +63,8 @@ class Cluster(_Line):
     format_level: int = 0
     machines: dict[str, str] = {}
     """The machine ids of bookies, which placement needs for those that are down after a restore."""
+    profiles: ProfileList = ProfileList()
+    """The revocable profiles and their revocations. Earlier releases ignore it."""
 
 
 class Ledger(_Line):

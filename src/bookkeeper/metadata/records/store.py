@@ -38,6 +38,10 @@ class StoreRefused(ServiceUnavailable):
     """The store refuses the request until an operator acts, so the call is not retried."""
 
 
+class RoleRefused(StoreRefused):
+    """The role of the client's profile does not allow the request."""
+
+
 class Table(StrEnum):
     """The tables of a record store, one for each kind of record."""
 

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from ...errors import BookKeeperError, ConfigurationError, MetadataError, ServiceUnavailable, text_of
 from ...metadata.etcd import messages
+from ...metadata.format_level import FORMAT_LEVEL
 from ...runtime import Runtime
 from .member import LocalMember
 from .membership import VOTERS, Change, Observation, Planner, may_start_empty
@@ -174,7 +175,7 @@ class Keeper:
         own = view.member_on(self.host)
         disowned = own.id if own and own.id != self.member.id and not may_start_empty(own) else 0
         held = self.member.id if self.member.storage.record.member_version else 0
-        presence = Presence(self._unfit, held, disowned, self.is_ready())
+        presence = Presence(self._unfit, held, disowned, self.is_ready(), level=FORMAT_LEVEL)
         is_live = self._lease and await self._renew(self._lease)
         if not is_live or view.present.get(self.host) != presence:
             lease = self._lease if is_live else await self._grant()

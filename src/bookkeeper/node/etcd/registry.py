@@ -23,6 +23,7 @@ from ...errors import MetadataError, ServiceUnavailable
 from ...metadata.etcd import messages
 from ...metadata.etcd.connection import Connection
 from ...metadata.etcd.keys import prefixed
+from ...metadata.etcd.nodes import UPGRADED_VERSION
 from ...record_format import RecordFormat
 from ...runtime import Runtime
 from ..join_file import JoinFile
@@ -44,6 +45,8 @@ class ClusterRecord:
     cluster: str
     generation: int
     """Rises with each recovery from a lost majority."""
+    v: int = 1
+    """Version 2 has the same fields, and excludes the nodes of release 0.5.0."""
 
 
 @dataclass(frozen=True)
@@ -58,10 +61,12 @@ class Presence:
     """The id of a member at its address that it will never run, or 0."""
     is_ready: bool
     """Whether all of its bookies serve."""
+    level: int | None = None
+    """The format level of its release. Release 0.5.0 reports none."""
 
 
-CLUSTER_RECORD = RecordFormat(ClusterRecord, "cluster record")
-PRESENCE = RecordFormat(Presence, "node's report")
+CLUSTER_RECORD = RecordFormat(ClusterRecord, "cluster record", latest=UPGRADED_VERSION)
+PRESENCE = RecordFormat(Presence, "node's report", optional=["level"])
 
 
 @dataclass(frozen=True)

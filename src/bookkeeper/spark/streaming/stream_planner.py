@@ -12,6 +12,7 @@ from itertools import compress, groupby
 
 from ... import EARLIEST, Namespace, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
+from ...metadata.records.store import RoleRefused
 from ...metadata.walking import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.formats.first_entry import verifiable
@@ -66,6 +67,8 @@ class StreamPlanner(Planner):
         """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
         self._compaction_checked = options.source_id is not None
+        self.is_read_only = False
+        """Whether the profile's role has refused to store a position."""
 
     async def _load(self, name: str, load: Callable[[RangePlanner], Awaitable[None]]) -> RangePlanner:
         """Reload a stream's segments by calling `load` on its planner. Returns that. Raises `StreamNotFoundError`."""
@@ -268,11 +271,19 @@ class StreamPlanner(Planner):
         """Store the query's positions under the stream subscriber that the option `sourceId` names, if any. A failure
         is only logged, because queries resume from Spark's checkpoint. A position that a restore has undone is refused,
         or retention could delete the new records before it."""
-        if (subscriber := self._options.source_id) is None:
+        if (subscriber := self._options.source_id) is None or self.is_read_only:
             return
         for name, position in reached.positions.items():
             try:
                 await self._namespace.subscriptions(name).commit(subscriber, verifiable(position))
+            except RoleRefused as error:
+                self.is_read_only = True
+                log.warning(
+                    "this job cannot hold retention back, so records can be deleted or compacted before it has read "
+                    "them: %s",
+                    error,
+                )
+                return
             except BookKeeperError as error:
                 log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
 

@@ -283,6 +283,7 @@ class _Job:
         totals: dict[str, Any] = {name: sum(getattr(each, name) for each in tables.values()) for name in _TOTALS}
         for texts in "schema_changes", "erasure_delays", "open_transactions":
             totals[texts] = tuple(f"{name}: {text}" for name, each in tables.items() for text in getattr(each, texts))
+        totals["holds_retention"] = all(each.holds_retention for each in tables.values())
         return TableReport(seconds=seconds, tables=tables, **totals)
 
     def _notify(self) -> None:

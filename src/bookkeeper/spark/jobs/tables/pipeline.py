@@ -127,6 +127,7 @@ class Pipeline:
         if time.monotonic() >= self._blockages_due if self.plan.follow else not more:
             self._report_blockages(source.blockages(reached))
         self.succeeded = time.time()
+        self.report = replace(self.report, holds_retention=source.holds_retention)
         self._update(lag=source.lag(reached))
         return more
 

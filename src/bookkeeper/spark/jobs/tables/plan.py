@@ -163,6 +163,8 @@ class TableReport:
     schema_changes: tuple[str, ...] = ()
     subscriber: str = ""
     """The name under which the job keeps unread records from retention and compaction."""
+    holds_retention: bool = field(default=True, kw_only=True)
+    """False if the job's profile has the role `read`, which cannot store that subscriber."""
     unavailable_values: int = 0
     """The values that Debezium omitted and the table did not have, which were stored as null."""
     doubtful_nulls: int = 0

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from .... import Namespace, StreamSchema
 from ....errors import BookKeeperError
+from ....metadata.records.store import RoleRefused
 from ....metadata.walking import gather_bounded
 from ....streams.dlsn import DLSN
 from ....streams.stream import Stream
@@ -113,8 +114,14 @@ class Source:
             async with asyncio.timeout(VISIBILITY_SECONDS):
                 await stream.abandoned().wait_until_visible()
         except TimeoutError:
-            if not await self._namespace.recover_abandoned(name):
-                log.warning("stream %s: its writer has not flushed the last records, so a later run stores them", name)
+            with suppress(RoleRefused):
+                if await self._namespace.recover_abandoned(name):
+                    return
+            log.warning("stream %s: its writer has not flushed the last records, so a later run stores them", name)
+
+    @property
+    def holds_retention(self) -> bool:
+        return not self._planner.is_read_only
 
     def blockages(self, reached: Offset) -> list[Blockage]:
         return self._run(find_blockages(self._namespace, reached.positions))
