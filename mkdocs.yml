@@ -116,6 +116,8 @@ nav:
   - Operate a cluster:
       - docs/operate/connect-clients.md
       - docs/operate/read-access.md
+      - docs/operate/read-only-jobs.md
+      - docs/operate/revoke-profile.md
       - docs/operate/topics.md
       - docs/operate/retention.md
       - docs/operate/monitoring.md

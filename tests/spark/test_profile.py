@@ -12,6 +12,7 @@ from bookkeeper.cli.settings import SparkClusterOptions
 from bookkeeper.cli.spark.common import namespace_uri, with_settings
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.spark.session import close_idle
+from tests.integration.test_roles import ALONE
 from tests.support.joined import joined_cluster
 
 from .support import SparkCluster
@@ -61,3 +62,34 @@ def test_a_profile_connects_spark_and_stays_out_of_its_records(tmp_path, shared_
     recorded = b"".join(path.read_bytes() for path in files if path.is_file())
     assert b"app.profile" in recorded
     assert profile.read_bytes().partition(b"PRIVATE KEY-----")[2].split()[1] not in recorded
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_queries_and_the_table_job_run_with_the_role_read(tmp_path, spark, caplog):
+    profile = str(tmp_path / "team.profile")
+
+    def read(count):
+        options = {"profile": profile, "subscribe": "orders"}
+        assert spark.read.format("bookkeeper").load(**options).count() == count
+        records = spark.readStream.format("bookkeeper").load(**options, startingOffsets="earliest", sourceId="query")
+        records.writeStream.format("memory").queryName("as_reader").trigger(
+            availableNow=True
+        ).start().awaitTermination()
+        assert spark.table("as_reader").count() == count
+
+    async with joined_cluster(tmp_path, 1, *ALONE) as cluster:
+        for name, role in ("app", "full"), ("team", "read"):
+            await cluster.run("profile", "create", name, "--role", role, "--join", cluster.machines[0].join)
+        async with bookkeeper.open_namespace("/streams", profile=tmp_path / "app.profile") as namespace:
+            await namespace.topics.create("orders", 1)
+            for runs in 1, 2:
+                async with namespace.topics.open_producer("orders") as producer:
+                    await producer.send(b'{"id": 1}')
+                job = spark, "/streams", "orders", str(tmp_path / "table")
+                report = await asyncio.to_thread(bookkeeper.spark.to_table, *job, profile=profile)
+                assert (report.records, report.holds_retention) == (1, False)
+                assert caplog.text.count("cannot hold retention back") == runs
+            await asyncio.to_thread(read, 2)
+            assert await namespace.subscriptions("orders/0").list() == {}
+        close_idle()

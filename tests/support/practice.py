@@ -8,7 +8,7 @@ from bookkeeper.runtime.ports import free_port
 from .pages import page, terminal
 from .programs import require
 
-PORTS = {"12379": 2, "19100": 36, "13180": 4, "19090": 4}
+PORTS = {"12379": 3, "19100": 36, "13180": 4, "19090": 4}
 """The first port and the length of each range that the page uses."""
 
 

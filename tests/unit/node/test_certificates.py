@@ -103,7 +103,7 @@ def test_a_full_disk_postpones_the_renewal(machine, ca, monkeypatch, caplog):
 
     old = ca.issue_node("host1", 10)
     write_secret(machine.path / "tls.key", old.key + old.chain)
-    monkeypatch.setattr(certificates, "write_secret", full)
+    monkeypatch.setattr("bookkeeper.security.secret_files.write_secret", full)
     assert Machine(machine.path, ca).serves(machine.settings)
     assert "cannot renew" in caplog.text
 

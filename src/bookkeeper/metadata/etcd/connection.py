@@ -289,7 +289,7 @@ class Connection:
             return f"{text}; check that etcd is running and reachable from here"
         hint = "check etcdCaFile, etcdCertFile and etcdKeyFile" if self.tls else "check whether etcd requires TLS"
         if self.tls and self.tls.options.key_store and self.tls.options.key_store == self.tls.options.trust_store:
-            hint = "ask for a new profile: the cluster's CA may have been replaced"
+            hint = "check the node; after a replacement of the cluster's CA, ask for a new profile"
         return f"{text} (if this persists, {hint})"
 
 
