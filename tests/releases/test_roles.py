@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 
@@ -33,6 +34,13 @@ async def serves(cluster, machine, name):
     ]
 
 
+async def create_profiles(cluster):
+    for name in "kept", "left":
+        await profile(cluster, "create", name)
+    shutil.copy(cluster.root / "left.profile", cluster.root / "left-earlier.profile")
+    await profile(cluster, "create", "left", "--replace")
+
+
 async def start_without_admitting(cluster, machine):
     async def has_caught_up():
         is_serving = all(await serves(cluster, machine, "kept"))
@@ -41,11 +49,11 @@ async def start_without_admitting(cluster, machine):
         return is_serving
 
     machine.start()
-    await until(has_caught_up, f"{machine.host} to admit profiles")
+    await until(has_caught_up, f"{machine.host} to admit profiles", interval=0.5)
     await machine.ready()
 
 
-async def test_a_cluster_gains_roles_under_load_and_keeps_its_revocations(tmp_path):
+async def test_a_cluster_gains_roles_under_load(tmp_path):
     release = {"PYTHONPATH": extract("d37b58f7", tmp_path), "BOOKKEEPER_COMPILED": "0"}
 
     async def old(*words):
@@ -70,7 +78,7 @@ async def test_a_cluster_gains_roles_under_load_and_keeps_its_revocations(tmp_pa
         assert [row["name"] for row in json.loads(await old("profile", "list", "--json", *join))] == ["app", "between"]
         assert "events" in await old("stream", "list", "--conf", "between.profile")
         assert {row["node"] for row in json.loads(await old("cluster", "status", "--json", *join))} == {"ready"}
-        await old("metadata", "restore", "early.backup", "--force", "--uri", f"sqlite://{tmp_path}/restored.db")
+        await old("metadata", "restore", "early.backup", "--uri", f"sqlite://{tmp_path}/restored.db")
 
         await restart(second)
         await third.stop()
@@ -84,10 +92,7 @@ async def test_a_cluster_gains_roles_under_load_and_keeps_its_revocations(tmp_pa
 
         await profile(cluster, "create", "between", "--replace")
         await refused(profile(cluster, "revoke", "between", "--namespace", "/other", check=False), "replace-ca")
-        for name in "kept", "left":
-            await profile(cluster, "create", name)
-        shutil.copy(tmp_path / "left.profile", tmp_path / "left-earlier.profile")
-        await profile(cluster, "create", "left", "--replace")
+        await create_profiles(cluster)
         assert all(await serves(cluster, third, "left-earlier"))
         await third.stop()
         assert f"no confirmation from {third.host}." in (await profile(cluster, "revoke", "left")).stdout
@@ -109,17 +114,24 @@ async def test_a_cluster_gains_roles_under_load_and_keeps_its_revocations(tmp_pa
             while not upgrading.done():
                 values.append(str(len(values)))
                 await writer.append(values[-1].encode())
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(0.2)
         for name in "app", "team":
             assert (await cluster.run("stream", "read", "events", "--conf", f"{name}.profile")).stdout.split() == values
 
+
+async def test_a_revocation_survives_a_recovery(tmp_path):
+    async with joined_cluster(tmp_path, 1) as cluster:
+        (first,) = cluster.machines
+        await cluster.run("metadata", "backup", "early.backup", "--conf", first.conf)
+        await create_profiles(cluster)
+        await profile(cluster, "revoke", "left")
         await cluster.run("metadata", "backup", "late.backup", "--conf", "kept.profile")
         for backup in "early.backup", "late.backup":  # only the machine's copy has the revocation, then only the backup
             await cluster.stop()
             if backup == "late.backup":
                 (first.directory / "profiles.json").unlink()
             options = "--dir", first.directory, "--backups-only", "--backup", backup
-            await cluster.run("cluster", "recover", "--force", *options, *join)
+            await cluster.command("recover", "--force", *options)
             await start_without_admitting(cluster, first)
-            rows = json.loads((await profile(cluster, "list", "--json")).stdout)
-            assert [row["state"] for row in rows if row["name"] in ("kept", "left")] == ["valid", "revoked"]
+            listed = (await profile(cluster, "list")).stdout
+            assert re.findall(r"(\w+) +native +(\w+)", listed) == [("kept", "valid"), ("left", "revoked")]

@@ -37,7 +37,8 @@ class Revocations:
     def __init__(self, directory: Path, certificates: Path) -> None:
         self._copy = directory / "profiles.json"
         self._applied = certificates / REVOKED_FILE
-        self._applied.unlink(missing_ok=True)
+        self._withdrawn = self._applied.with_suffix(".old")
+        self._withdraw()
         self._known = ProfileList()
         self._problem = ""
         with suppress(FileNotFoundError):
@@ -58,7 +59,7 @@ class Revocations:
                     await asyncio.sleep(RETRY_SECONDS)
         finally:
             with suppress(OSError):
-                self._applied.unlink()
+                self._withdraw()
 
     async def _follow(self, machine: str, driver: MetadataDriver) -> None:
         stored = StoredProfiles(driver.tree, directory := await cluster_directory(driver))
@@ -76,11 +77,19 @@ class Revocations:
                     await driver.exclude_older_nodes()
                 self._problem = ""
 
+    def _withdraw(self) -> None:
+        """Make the servers refuse all profiles. The file is kept, because a full disk has no room for a new one."""
+        with suppress(FileNotFoundError):
+            self._applied.replace(self._withdrawn)
+
     def _save(self, known: ProfileList) -> None:
+        data = REVOKED.encode(Revoked(known.revoked))
         try:
-            update_secret(self._applied, REVOKED.encode(Revoked(known.revoked)))
+            if self._withdrawn.exists() and self._withdrawn.read_bytes() == data:
+                self._withdrawn.replace(self._applied)
+            update_secret(self._applied, data)
         except OSError:
-            self._applied.unlink(missing_ok=True)  # refuse all profiles rather than admit a revoked one
+            self._withdraw()  # rather than admit a revoked profile
             raise
         if known:
             update_secret(self._copy, FORMAT.encode(known))

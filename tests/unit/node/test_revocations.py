@@ -17,6 +17,7 @@ from bookkeeper.node.gateway import server
 from bookkeeper.node.revocations import Revocations
 from bookkeeper.runtime.ports import HOST, free_port
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.security import secret_files
 from bookkeeper.security.access import NOT_READY, REVOKED, REVOKED_FILE, Admission, Holder, Revoked
 from bookkeeper.security.cluster_ca import ClusterCa
 from bookkeeper.security.profiles import native_profile
@@ -108,7 +109,7 @@ async def test_a_machine_catches_up_first_and_writes_its_copy_back(tmp_path, sto
         await driver.tree.write(stored.path, lost)
 
 
-async def test_a_machine_that_cannot_write_a_revocation_admits_no_profile(tmp_path, store, monkeypatch):
+async def test_a_full_disk_shuts_profiles_out_only_if_a_revocation_is_unwritten(tmp_path, store, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -117,11 +118,14 @@ async def test_a_machine_that_cannot_write_a_revocation_admits_no_profile(tmp_pa
     async with running(Revocations(tmp_path, tmp_path).keep("host1", lambda: nullcontext(driver))):
         await until(lambda: refusal(tmp_path) is None)
         with monkeypatch.context() as patch:
-            patch.setattr(revocations, "update_secret", fail)
+            patch.setattr(secret_files, "write_secret", fail)
             await stored.merge(REVOCATION)
             await until(lambda: refusal(tmp_path) == NOT_READY)
             assert await stored.unconfirmed(["host1"], REVOCATION) == ["host1"]
         await until(lambda: "was revoked" in refusal(tmp_path))
+    monkeypatch.setattr(secret_files, "write_secret", fail)
+    async with running(Revocations(tmp_path, tmp_path).keep("host1", lambda: nullcontext(driver))):
+        await until(lambda: refusal(tmp_path, 11) is None)
 
 
 async def test_the_gateway_relays_large_messages_and_evicts_the_greediest_profile(tmp_path, monkeypatch, caplog):
