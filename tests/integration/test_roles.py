@@ -161,7 +161,7 @@ async def test_a_reader_reads_everything_and_changes_nothing(tmp_path, caplog):
 
             async def is_followed(payload):
                 await writer.append(payload)
-                assert (await anext(records)).payload == payload
+                assert (await asyncio.wait_for(anext(records), 120)).payload == payload
                 await writer.roll()
 
             await is_followed(b"first")

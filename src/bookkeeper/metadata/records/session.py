@@ -153,11 +153,16 @@ class SessionKeeper:
     # --- renewal ---
 
     async def _keep(self) -> None:
+        is_explained = False
         while True:
             await self._pause(min(RETRY_SECONDS, self.timeout / 10) if self._suspended else self.timeout / 3)
             try:
                 await self._renew()
+                is_explained = False
             except MetadataError as error:
+                if isinstance(error, StoreRefused) and self._current and not is_explained:
+                    is_explained = True  # an idle client would otherwise report only its broken connection
+                    log.warning("the metadata store refuses this client: %s", error)
                 self._set_suspended(str(error))
 
     async def _pause(self, seconds: float) -> None:
