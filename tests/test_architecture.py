@@ -89,6 +89,8 @@ PRIVATE_USES_ALLOWED = {
     "streams/reading/lost.py": "_context _digest",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
+    # Likewise, this one is grpclib's.
+    "node/gateway/calls.py": "_protocol_factory",
 }
 """The private members of other packages that a file may use. The simulator may use any, as tests do."""
 

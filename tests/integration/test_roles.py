@@ -20,6 +20,7 @@ from tests.support import requests
 from tests.support.joined import joined_cluster
 from tests.support.ports import Visitor
 
+from .advice.operator import follows
 from .test_secure_cluster import open_ports, profile, refused
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -56,6 +57,7 @@ async def hold_connections(cluster, machine, visitor, opened):
     assert opened.is_set()
 
 
+@follows("profile-expiry")
 async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
     options = "--broker", "--console", "--console-address", f"127.0.0.1:{(console := free_port())}"
     async with joined_cluster(tmp_path, 1, *options) as cluster:

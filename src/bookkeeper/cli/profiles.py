@@ -10,7 +10,6 @@ import typer
 
 from .. import InvalidAclError, open_namespace
 from ..errors import ConfigurationError
-from ..metadata.format_level import UPGRADE_COMMAND
 from ..node.ca_replacement import open_cluster
 from ..node.defaults import DAY
 from ..node.profiles import Created, Grants, Profile, Profiles, check_name
@@ -28,6 +27,15 @@ T = TypeVar("T")
 app = Commands("Create, list and revoke the files that connect clients to a secure cluster.")
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The profile's name, such as its application's.")]
+RoleOption = Annotated[
+    Role | None, typer.Option(help="What a native profile allows. Default: full, or with --replace as before.")
+]
+ExpiresOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME", help="A native profile's lifetime, such as 90d. Default: never, or with --replace as before."
+    ),
+]
 
 
 def _grant(metavar: str, action: str) -> Any:
@@ -43,16 +51,8 @@ def create_command(
     write: Annotated[list[str] | None, _grant("TOPIC", "creating and writing a topic")] = None,
     group: Annotated[list[str] | None, _grant("NAME", "using a consumer group")] = None,
     transactional_id: Annotated[list[str] | None, _grant("ID", "using a transactional id")] = None,
-    role: Annotated[
-        Role | None, typer.Option(help="What a native profile allows. Default: full, or with --replace as before.")
-    ] = None,
-    expires: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME",
-            help="A native profile's lifetime, such as 90d. Default: never, or with --replace as before.",
-        ),
-    ] = None,
+    role: RoleOption = None,
+    expires: ExpiresOption = None,
     replace: Annotated[
         bool,
         typer.Option(
@@ -111,7 +111,7 @@ def _describe(name: str, created: Created) -> None:
         use = "Give it to Prometheus as the CA, the certificate and the key."
     print_line(f"wrote {path}, which gives {ACCESS[role]}{until}. {use}")
     if certificate is None:
-        print_notice(f"note: it cannot be revoked, unlike profiles that you create after `{UPGRADE_COMMAND}`")
+        print_notice("note: it cannot be revoked, unlike profiles that you create after `bookkeeper metadata upgrade`")
     if earlier:
         is_revocable = all(each.created for each in earlier)
         command = f"profile revoke {name} --earlier" if is_revocable else "cluster replace-ca"

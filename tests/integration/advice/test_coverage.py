@@ -1,4 +1,4 @@
-"""A finding whose advice names a command needs a test in this package."""
+"""A finding whose advice names a command needs a test that follows it."""
 
 import ast
 import re
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import bookkeeper
 from bookkeeper.doctor.checks import run_checks
+from tests.integration import test_roles
 from tests.unit.doctor.test_doctor import CASES
 
 from . import test_acls, test_cluster, test_data, test_streams
@@ -26,7 +27,6 @@ WITHOUT_COMMAND = {
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice
     "etcd-plaintext-peers", "etcd-certificate-expiry",  # tests/integration/test_external_etcd.py follows their advice
     "ca-replacement",
-    "profile-expiry",  # tests/integration/test_roles.py follows its advice
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",
     "broker-cut-off", "broker-unreachable", "partitions-failing", "groups-failing",
     "space-held", "space-unreclaimed",  # tests/broker/test_space.py follows the commands of each holder
@@ -44,7 +44,7 @@ def constructions():
 
 
 def test_the_advice_of_every_finding_is_followed():
-    modules = test_acls, test_cluster, test_data, test_streams
+    modules = test_acls, test_cluster, test_data, test_streams, test_roles
     tests = [each for module in modules for each in vars(module).values()]
     followed = {name for test in tests for name in getattr(test, "findings", ())}
     assert {name for name, _ in constructions()} - WITHOUT_COMMAND == followed

@@ -80,11 +80,9 @@ class Connection(asyncio.Protocol):
     name: str
 
     def __init__(self, server: Server, holder: Holder | None = None) -> None:
-        self.holder = holder
         self.may_write = holder is None or holder.role == Role.FULL
-        self._server = server
-        self._limits = server.limits
-        self._scheduler = server.scheduler
+        self._server, self.holder = server, holder
+        self._limits, self._scheduler = server.limits, server.scheduler
         self._runtime = server.context.runtime
         self._config = server.context.config
         self._stats = server.context.stats
