@@ -220,6 +220,11 @@ async def test_a_reader_reads_everything_and_changes_nothing(tmp_path, caplog):
             await profile(cluster, "revoke", "team")
             with pytest.raises(BookKeeperError, match="team was revoked"):
                 await until(lambda: team.exists("missing"), "the refusal")
-            await until(lambda: "team was revoked" in caplog.text, "the waiting reader to log the reason")
+            await until(lambda: "team was revoked" in caplog.text, "the client to log the reason")
             assert "read-only" in (await profile(cluster, "create", "team", "--replace")).stdout
-            await is_followed(b"with a new profile")
+
+            async def is_admitted_again():
+                with contextlib.suppress(BookKeeperError):
+                    return (await team.first("events")).payload == b"first"
+
+            await until(is_admitted_again, "the running client to use the new file")
