@@ -51,6 +51,10 @@ class QuotaExceeded(StoreRefused):
 class AbortingChannel(Channel):
     """A channel that closes its socket at once. A TLS shutdown waits for the member, and can outlast the event loop."""
 
+    @property
+    def is_lost(self) -> bool:
+        return self._protocol is not None and not self._connected
+
     def close(self) -> None:
         if self._protocol is not None and (transport := getattr(self._protocol.connection, "_transport", None)):
             transport.abort()
@@ -209,6 +213,8 @@ class Connection:
     def _current(self) -> Channel:
         if self._tasks.closed:
             raise ServiceUnavailable("the metadata driver is closed")
+        if self.tls and isinstance(self._channel, AbortingChannel) and self._channel.is_lost and not self._calls:
+            self._switch(self._index)  # it would reconnect by itself, with a certificate that may have been replaced
         if self._channel is None:
             self._channel = self._new_channel()
         return self._channel
