@@ -34,7 +34,7 @@ from bookkeeper.streams.segments.ledgers import Replication
 from bookkeeper.types import DigestType
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.fake_bookie import fake_cluster
-from tests.support.long_streams import add_segments
+from tests.support.long_streams import add_segments, data_ledgers
 from tests.support.metadata_stores import StoreUnderTest
 
 SMALL = WritePolicy(roll_records=4, buffer_bytes=50)
@@ -101,7 +101,7 @@ async def test_streams_are_made_listed_renamed_and_deleted(stage: Stage) -> None
     ledgers = [segment.ledger_id for segment in (await namespace.info("d")).segments]
     assert await stage.client.get_ledger_metadata(ledgers[0])
     await namespace.delete("d")
-    assert [ledger async for ledger in stage.client.list_ledgers()] == []
+    assert await data_ledgers(stage.client) == []
     await namespace.delete("d", missing_ok=True)
     with pytest.raises(StreamNotFoundError):
         await namespace.delete("d")
@@ -295,7 +295,7 @@ async def test_a_stream_is_truncated_purged_and_sealed(stage: Stage) -> None:
     done = await two.truncate("a", positions[9], delete=True)
     assert [segment.number for segment in done.deleted] == [2]
     ledgers = {segment.ledger_id for segment in (await one.info("a")).segments}
-    assert {ledger async for ledger in stage.client.list_ledgers()} == ledgers
+    assert {*await data_ledgers(stage.client)} == ledgers
     await one.seal("a")
     await two.seal("a")
     assert (await one.info("a")).sealed

@@ -30,11 +30,13 @@ from .etcd.program import VERSION_SECONDS
 from .etcd.registry import ACTIVE, REFILLING, RETIRED, RETIRING, STATES, Registry, View
 from .etcd.space import SpaceKeeper
 from .etcd.storage import MemberStorage
+from .gateway.server import Gateway
 from .join_file import JoinFile, loopback_address
 from .members import Members
 from .moving import MOVE_LEVEL, format_level
 from .plan import NodeOptions, Plan
 from .proof import Caller, Proof, check_not_moved, instance_of
+from .revocations import Revocations
 from .running import NodeSupervisor, run_node
 from .secure_defaults import advertised_names, secure_settings
 from .status import Member, Status
@@ -150,6 +152,10 @@ class _JoinedSupervisor(NodeSupervisor):
     async def run(self) -> int:
         node, keeper = self._node, self._keeper
         space = SpaceKeeper(self._runtime, keeper, Registry(self._runtime, node.join, self._plan.config))
+        revocations = Revocations(self._plan.directory.path, certs := node.certificates.path)
+        gateway = Gateway(self._runtime, str(certs), loopback_address(node.join.address), node.join.etcd_port)
+        self._tasks.spawn(revocations.keep(keeper.host, self._connect), name="revocations")
+        self._tasks.spawn(gateway.run(), name="gateway")
         self._tasks.spawn(keeper.run(), name="etcd")
         self._tasks.spawn(space.run(), name="space")
         self._tasks.spawn(self._obey(), name="state")

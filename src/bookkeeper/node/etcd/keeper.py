@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from ...errors import BookKeeperError, ConfigurationError, MetadataError, ServiceUnavailable, text_of
 from ...metadata.etcd import messages
+from ...metadata.format_level import FORMAT_LEVEL
 from ...runtime import Runtime
 from ..addresses import merged
 from .member import LocalMember
@@ -195,7 +196,15 @@ class Keeper:
         disowned = own.id if own and own.id != self.member.id and not may_start_empty(own) else 0
         held = self.member.id if self.member.storage.record.member_version else 0
         is_down = bool(self.member.id) and self.status is None
-        presence = Presence(self.unfit, held, disowned, self.is_ready(), instance=self.instance, is_member_down=is_down)
+        presence = Presence(
+            self.unfit,
+            held,
+            disowned,
+            self.is_ready(),
+            instance=self.instance,
+            is_member_down=is_down,
+            level=FORMAT_LEVEL,
+        )
         is_live = self._lease and await self._renew(self._lease)
         if not is_live or view.present.get(self.host) != presence:
             lease = self._lease if is_live else await self._grant()

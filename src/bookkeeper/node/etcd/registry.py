@@ -26,6 +26,7 @@ from ...metadata.etcd import messages
 from ...metadata.etcd.connection import Connection
 from ...metadata.etcd.following import NAME_PREFIX
 from ...metadata.etcd.keys import prefixed
+from ...metadata.etcd.nodes import UPGRADED_VERSION
 from ...record_format import RecordFormat
 from ...runtime import Runtime
 from ..addresses import Address, Addresses, machine_at
@@ -49,6 +50,8 @@ class ClusterRecord:
     cluster: str
     generation: int
     """Rises with each recovery from a lost majority."""
+    v: int = 1
+    """Version 2 has the same fields, and excludes the nodes of release 0.5.0."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,8 @@ class Presence:
     """The id of a member at its address that it will never run, or 0."""
     is_ready: bool
     """Whether all of its bookies serve."""
+    level: int | None = None
+    """The format level of its release. Release 0.5.0 reports none."""
     instance: str | None = None
     """Identifies its directory on a running kernel. Release 0.5.0 reports none, and calls nobody back."""
     is_member_down: bool | None = None
@@ -75,8 +80,8 @@ class CallRequest:
     port: int
 
 
-CLUSTER_RECORD = RecordFormat(ClusterRecord, "cluster record")
-PRESENCE = RecordFormat(Presence, "node's report", optional=["instance", "is_member_down"])
+CLUSTER_RECORD = RecordFormat(ClusterRecord, "cluster record", latest=UPGRADED_VERSION)
+PRESENCE = RecordFormat(Presence, "node's report", optional=["instance", "is_member_down", "level"])
 ADDRESS = RecordFormat(Address, "machine's address")
 CALL_REQUEST = RecordFormat(CallRequest, "request for a call back")
 
