@@ -178,7 +178,7 @@ def recover_command(
     confirm(f"Replace the cluster's etcd with one that is restored on {own.host}? All nodes must be stopped.", force)
     _form(directory, lambda former: former.recover(own, backups or (), use_member=not backups_only))
     print_line(f"recovered. Start the node on {own.host} first, then the others, and refill those with empty disks.")
-    print_line("Then finish the restore with `bookkeeper metadata resume-gc`.")
+    print_line("Then review `bookkeeper metadata roll-forward`, and finish with `bookkeeper metadata resume-gc`.")
 
 
 @app.command("replace-ca")

@@ -120,7 +120,7 @@ async def restore(
 
 async def _suspend_gc(runtime: Runtime, records: RestoreRecords) -> Hold:
     """Store a new hold, so that all bookies report again."""
-    hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
+    hold = Hold("`bookkeeper metadata restore` or `cluster recover` loaded a backup", runtime.wall_ms())
     if earlier := await records.hold_or_suspicion():
         hold = Hold(hold.reason, max(hold.time_ms, earlier.value.time_ms + 1))
         await records.resume_gc(earlier.version)

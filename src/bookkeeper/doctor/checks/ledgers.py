@@ -38,7 +38,7 @@ def metadata_restored(snapshot: Snapshot) -> Finding | None:
         )
     elif status.rolling and status.rolling.needs_review:
         advice = (
-            "review `bookkeeper metadata roll-forward`, repeat the changes of settings and ACLs since the backup, then "
+            "review `bookkeeper metadata roll-forward`, repeat any changes that it reports as missing, then "
             "run `bookkeeper metadata resume-gc`. Until then nothing expires or is compacted"
         )
     else:

@@ -60,7 +60,8 @@ class Adoption:
             for each in lineage.decided(Action.TRUNCATION)
             if each.label.decision and each.label.decision.cut and baseline.precedes(each.label.ledger_id, True)
         ]
-        self._start = NOWHERE
+        self.start = NOWHERE
+        """The position to which receipts truncate the stream."""
         self.was_truncated = any(
             each.label.ledger_id >= baseline.first_id for each in lineage.decided(Action.TRUNCATION)
         )
@@ -76,7 +77,7 @@ class Adoption:
         stored = [*flatten.from_iterable(named.values())]
         chain = Chain(self._lineage, stored, self._ledgers, self._stream.context.runtime.wall_ms())
         await chain.build()
-        self._start = max((_within(chain, block, cut.before) for block, cut in self._cuts), default=NOWHERE)
+        self.start = max((_within(chain, block, cut.before) for block, cut in self._cuts), default=NOWHERE)
         self.unsettled |= chain.rivals
         await gather_bounded(lambda each: self._adopt_ledger(chain, each), chain.segments, SEGMENTS_AT_ONCE)
         for copy in self._offloads.values():
@@ -101,7 +102,7 @@ class Adoption:
 
     def _is_cut(self, segment: SegmentMetadata) -> bool:
         """Return whether a receipt says that all records of a segment were truncated."""
-        return segment.end <= self._start
+        return segment.end <= self.start
 
     async def _adopt_ledger(self, chain: Chain, segment: SegmentMetadata) -> None:
         ledger_id = segment.stored_ledger_id
@@ -189,7 +190,7 @@ class Adoption:
     async def _review(self, chain: Chain, changed: Sequence[SegmentMetadata]) -> None:
         """Sort the segments that the backup lacks into restored ones and gaps."""
         saved, rewritten = self._lineage.saved.completed if self._lineage.saved else 0, set(changed)
-        if not saved and chain.segments and self._start.segment < chain.segments[0].number:
+        if not saved and chain.segments and self.start.segment < chain.segments[0].number:
             self._add_gap(0, chain.segments[0].sequence_id)
         for each in (each for each in chain.segments if each.last_number > saved or each in rewritten):
             if self._is_cut(each) and each.ledger_id not in self._offloads:

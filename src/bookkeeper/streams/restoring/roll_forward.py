@@ -189,7 +189,7 @@ class _Attempt:
             tuple(sorted(found.drafts & settled - {each.id for label in committed for each in label.ledgers})),
             tuple(sorted(self._ledgers.failed)),
             self._may_lack_receipts(),
-            tuple(sorted(self._notes.repeated)),
+            tuple(sorted(self._notes.repeated, key=lambda text: (not text.startswith("deleted"), text))),
             tuple(sorted(self._notes.doubts)),
             tuple(sorted(self._notes.uncertain)),
             self._may_lack_decisions(found.labels),
@@ -399,7 +399,7 @@ class _Attempt:
         self._unsettled |= adoption.unsettled
         self._unneeded |= adoption.unneeded
         if adoption.was_truncated:
-            self._notes.repeated.add(f"truncated stream {lineage.home} in {lineage.namespace}")
+            self._notes.repeated.add(f"truncated stream {lineage.home} in {lineage.namespace} before {adoption.start}")
         if adoption.gaps:  # an unused copy may have some of those records
             copies = [one.label.ledger_id for one in lineage.sightings if one.label.kind is Kind.COPY]
             self._unsettled.update([each for each in copies if not (await self._ledgers.get(each)).closed])

@@ -110,7 +110,8 @@ class RestoredTopics:
         elif topic.state is not State.DELETING:
             changed = partial(replace, configs=wanted.configs, compaction_enabled=wanted.compaction_enabled)
             topic = (await self._topics.update(lambda old: {wanted.name: changed(old[wanted.name])}))[topic.name]
-            notes.repeated.add(f"{'changed' if first.saved else 'created'} topic {topic.name} in {path}")
+            configs = "".join(f", {key}={value}" for key, value in sorted(topic.configs.items()) if value is not None)
+            notes.repeated.add(f"{'changed' if first.saved else 'created'} topic {topic.name} in {path}{configs}")
 
         async def follow(partition: int) -> None:
             lineage = current.get(name := topic.stream(partition))
