@@ -79,12 +79,14 @@ def build(age, archive):
 
 
 async def create_streams(ns):
+    ns.context.decisions.enabled = False  # so that ledger 0 is a segment, and does not expire
     topics = Topics(ns)
     for name in TOPICS:
         await topics.create(name, configs={"cleanup.policy": "compact"} if name == "table" else {})
     for name in SINKS:
         await ns.create(name)
     await ns.set_policy(StreamPolicy(merging=MERGING), "spark")
+    ns.context.decisions.enabled = True
 
 
 def topic_batch(roll, time_ms):

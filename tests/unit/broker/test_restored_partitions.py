@@ -10,6 +10,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.client.readable import ReadableLedger
 from bookkeeper.errors import BookieUnavailableError
 from bookkeeper.streams.retention.mark import load_mark
+from bookkeeper.streams.topics.topic import State
 
 from .rig import simulated
 from .test_partitions import delete_records
@@ -95,3 +96,12 @@ async def test_no_client_connects_before_revocations_are_repeated(k):
     assert [logs_in(k, name) for name in ("stays", "left")] == [True, False]
     assert not (await k.call("ApiVersions"))["error_code"]
     assert "repeated: deleted user left" in str(await Admin(k.ns.client).roll_forward())
+
+
+@simulated()
+async def test_a_broker_whose_watch_lags_lists_a_topic_once_its_creation_has_returned(k):
+    await k.create()
+    cluster = k.brokers.running["k1"].cluster
+    await asyncio.sleep(1)
+    cluster.topics = {**cluster.topics, "t": replace(cluster.topics["t"], partitions=0, state=State.CHANGING)}
+    assert [each["name"] for each in (await k.call("Metadata", topics=None))["topics"]] == ["t"]

@@ -121,7 +121,7 @@ class AdminApis:
         set, create the missing ones. Return the error code of each topic that could not be created."""
         cluster = self._cluster
         valid = compress(names, await paced(is_topic_name, names))
-        unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
+        unverified = [name for name in valid if _may_be_outdated(cluster.topics.get(name))]
         if not unverified:
             return {}
         before = cluster.topics
@@ -386,6 +386,11 @@ class AdminApis:
         checked_configs(values)
         _log_warnings(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
         await self._cluster.refresh()
+
+
+def _may_be_outdated(topic: Topic | None) -> bool:
+    """Another broker may have acknowledged the topic's creation, and an adopted stream can change at any time."""
+    return topic is None or topic.adopted or (topic.state is TopicState.CHANGING and not topic.partitions)
 
 
 def _creation_denial(access: Access, name: str) -> KafkaError | None:
