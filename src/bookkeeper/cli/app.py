@@ -85,7 +85,7 @@ SUBJECTS = {
         "cluster": CommandInfo(
             "cluster",
             "app",
-            "Create a secure cluster that runs its own etcd, and add, retire and recover its machines.",
+            "Create a secure cluster that runs its own etcd, and add, move, retire and recover its machines.",
         ),
         "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
         "profile": CommandInfo(

@@ -101,7 +101,8 @@ def test_it_waits_for_the_store_keeps_private_backups_and_stops_on_sigterm(tmp_p
 
 def test_a_restore_and_its_repetition_name_the_next_steps(tmp_path, uri, back_up):
     file, new = back_up(), f"sqlite://{tmp_path}/new.db"
-    assert re.search("revocation.*Start all.*roll-forward.*resume-gc", run("restore", file, "-u", new), re.DOTALL)
+    assert re.search(r"1\. Start all.*roll-forward.*resume-gc", run("restore", file, "-u", new), re.DOTALL)
+    assert "1. Repeat any revocation" in run("restore", file, "--no-roll-forward", "-u", f"{new}2")
     assert "an earlier restore has completed" in run("restore", file, "-u", new, code=1)
     assert "an earlier restore" not in run("restore", file, "-u", uri, code=1)
 
