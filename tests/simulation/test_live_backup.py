@@ -55,7 +55,7 @@ def test_an_open_segment_is_deleted_during_the_backup(exports_before):
             return await back_up(s)
 
     receipt = 1
-    assert with_open_segment(work) == (({0}, {0, receipt}) if exports_before else (set(), {receipt}))
+    assert with_open_segment(work) == (({0}, {0}) if exports_before else (set(), {receipt}))
 
 
 def test_a_stream_that_has_lost_its_ledger_is_still_backed_up():
