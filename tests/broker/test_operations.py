@@ -144,7 +144,8 @@ def test_doctor_reports_a_lost_segment_and_then_the_groups_past_the_end():
         assert not {"segment-ledger-missing", "consumer-past-end"} & findings(uri).keys()
         with bookkeeper.sync.connect(uri) as bk, bookkeeper.sync.open_namespace("/streams", client=bk) as ns:
             bk.delete_ledger(ns.info("t/0").segments[-1].ledger_id)
-            for ask in (ns.groups.list, lambda: ns.topics.info("t"), lambda: list(ns.topics.read("t"))):
+            assert [each.unreadable for each in ns.groups.list()] == [(("t", 0),)]
+            for ask in (lambda: ns.topics.info("t"), lambda: list(ns.topics.read("t"))):
                 with pytest.raises(bookkeeper.NoSuchLedgerError, match=r"offsets of t/0: .*doctor"):
                     ask()
         severity, what = findings(uri)["segment-ledger-missing"]
@@ -180,8 +181,8 @@ def test_topics_and_groups_return_with_a_backup_of_a_running_cluster(tmp_path):
         for bookie in cluster.bookies:
             cluster.start_bookie(bookie)
         servers = cluster.add_broker()
-        assert [each["topic"] for each in command(uri, "topic", "list", "--json")] == ["t"]
         assert send(servers, "t", [(None, b"new", [], 0)]) == [7]
+        assert [each["topic"] for each in command(uri, "topic", "list", "--json")] == ["later", "t"]
         with closing(confluent_consumer(servers, GROUP)) as consumer:
             consumer.subscribe(["t"])
             assert [each.value() for each in poll(consumer, 4)] == [b"v", b"in the open segment", b"later", b"new"]
