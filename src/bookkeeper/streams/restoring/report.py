@@ -68,7 +68,7 @@ class RollForwardReport:
     """Whether evidence of Spark's commits and offloads may be gone, because the backup is about a day old or older, or
     rolling forward was forced. `unpublished` may then hold committed records."""
     repeated: tuple[str, ...] = ()
-    """The deletions, truncations and other changes since the backup that were made again."""
+    """The deletions, truncations and other changes since the backup that were repeated."""
     doubts: tuple[str, ...] = ()
     """The changes whose outcome is unknown or that cannot be repeated, each with what to do."""
     uncertain: tuple[tuple[str, str], ...] = ()
