@@ -126,6 +126,20 @@ async def test_the_release_reads_merged_logs(released):
         await released(READS_LOGS, directory)
 
 
+def test_a_sink_keeps_its_marker_after_the_release_has_renamed_its_stream(released):
+    async def main(uri):
+        async with bookkeeper.connect(uri) as bk, bookkeeper.open_namespace("/ns", client=bk, create=True) as ns:
+            await set_level_of_release(driver := bk.context.driver.unwrapped)
+            await publish(ns, "sink", 0, "a")
+            await released(CLIENT % '        await ns.rename("a", "b")', uri)
+            await raise_format_level(driver.tree, await cluster_directory(driver))
+            assert await sinks(ns) == await sinks(ns) == ["sink"]
+            assert (await ns.last_published("sink")).epoch == 0
+
+    with EmbeddedCluster(3) as cluster:
+        asyncio.run(main(cluster.uri))
+
+
 def test_the_release_continues_a_sink_on_real_bookies(released):
     async def main(uri):
         async with bookkeeper.connect(uri) as bk, bookkeeper.open_namespace("/ns", client=bk, create=True) as ns:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
+from ...metadata.format_level import SWEEPING, read_format_level
 from ...metadata.tree import Node, RecordTree
 from ..context import NamespaceContext
 from .marker import Marker, decode_marker, encode_marker
@@ -24,6 +25,12 @@ MAX_BYTES = 2000
 
 def covers(targets: Iterable[str], name: str) -> bool:
     return any(f"{name}/".startswith(f"{each}/") for each in targets)
+
+
+async def are_renames_followed(context: NamespaceContext) -> bool:
+    """Return whether every client updates targets. Release 0.5.0 does not, so a live sink would look unused."""
+    store = context.client.context.driver
+    return await read_format_level(store.tree, await store.cluster_directory()) >= SWEEPING
 
 
 def extended(marker: Marker | None, names: Iterable[str]) -> tuple[str, ...] | None:
