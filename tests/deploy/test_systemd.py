@@ -21,7 +21,7 @@ URI = f"etcd://{STORE}/ledgers"
 BOOKKEEPER = "/opt/bookkeeper/bin/bookkeeper"
 DISKS = ("journal", "ledgers")
 SERVICES = ("bookkeeper", "bookkeeper-maintenance", "bookkeeper-broker")
-RELEASED, UPGRADED = "1bcee8a2", "/opt/bookkeeper-0.5.0/bin/bookkeeper"
+RELEASED, UPGRADED = "1bcee8a2", "/opt/bookkeeper-new/bin/bookkeeper"
 
 
 class Site:
