@@ -1,6 +1,8 @@
 """CPU time per append of this checkout and of another, each with its own client and bookies.
 
-The time includes the client's start, and the flush of the last entry.
+The time includes the client's start, and the flush of the last entry. Each measurement has new bookies, so that both
+sides have the same age and contents. Bookies that ran side by side would start their periodic work together, and only
+the side being measured would pay for it.
 """
 
 from __future__ import annotations
@@ -12,24 +14,25 @@ from . import meter
 from .compare.clusters import new_cluster
 from .results import Figures
 from .run import Run
-from .servers import OURS, Cluster
+from .servers import OURS, System
 
-FLUSH_SECONDS = 2
+FLUSH_SECONDS, WARM_SECONDS = 2, 0.5
 
 
-def _measure(run: Run, cluster: Cluster, load: tuple[object, ...]) -> Figures:
-    before = cluster.cpu()
-    client = cluster.system.run("bench.programs.append", cluster.uri, run.options.seconds, *load)
-    time.sleep(FLUSH_SECONDS)
-    meter.wait_idle()
-    scale, bookies = 1e6 / client.json()["total"], cluster.cpu() - before
+def _measure(run: Run, system: System, load: tuple[object, ...]) -> Figures:
+    with new_cluster(run, system, flushInterval=FLUSH_SECONDS * 1000) as cluster:
+        for duration in WARM_SECONDS, run.options.seconds:
+            before = cluster.cpu()
+            client = system.run("bench.programs.append", cluster.uri, duration, *load)
+            time.sleep(FLUSH_SECONDS)
+            meter.wait_idle()
+        scale, bookies = 1e6 / client.json()["total"], cluster.cpu() - before
     seconds = {"client": client.cost.cpu, "bookies": bookies, "total": client.cost.cpu + bookies}
     return {f"{name} µs": used * scale for name, used in seconds.items()}
 
 
 def appends(row: str, run: Run) -> None:
-    clusters = [run.hold(new_cluster(run, each, flushInterval=FLUSH_SECONDS * 1000)) for each in (OURS, run.baseline)]
-    run.compare(row, {cluster.system.name: partial(_measure, run, cluster, LOADS[row]) for cluster in clusters})
+    run.compare(row, {system.name: partial(_measure, run, system, LOADS[row]) for system in (OURS, run.baseline)})
 
 
 LOADS = {
