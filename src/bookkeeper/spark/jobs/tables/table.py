@@ -217,7 +217,10 @@ class Table:
                 "repeat such queries, and compare the table with its source if you have deleted rows"
             )
         else:
-            self.notify("checked the bounds of the present files, and none was wrong")
+            self.notify(
+                "checked the bounds of the present files, and none was wrong; a file that a DELETE has removed cannot "
+                "be checked, so compare the table with its source if you have deleted rows"
+            )
         corrected = [replace(file, statistics=each.statistics) for file, each in found.items()]
         self.rearrange(self.state, Edit(corrected=corrected))
 
