@@ -144,6 +144,7 @@ nav:
       - docs/recover/ledger-metadata.md
   - Upgrade:
       - docs/upgrade/upgrading.md
+      - docs/upgrade/returning.md
       - docs/upgrade/operating-system.md
       - docs/upgrade/shadowed-topics.md
       - docs/upgrade/from-0.4.md

@@ -39,6 +39,12 @@ def rows(table, select="*", rest="order by _txid, columns('^(_record)?_partition
     return list(zip(*(column.to_pylist() for column in query(table, select, rest).columns), strict=True))
 
 
+def has_rows(table):
+    """Return whether a table exists and is not empty. Until then, it lacks the columns of the records' values."""
+    marks = "_delta_log/*.json", "metadata/version-hint.text"
+    return any(path for mark in marks for path in table.glob(mark)) and bool(rows(table, "1", "limit 1"))
+
+
 def enable_feed(table):
     """Turn on Delta's change feed, and return the version from which it starts."""
     DeltaTable(table).alter.set_table_properties({"delta.enableChangeDataFeed": "true"})
