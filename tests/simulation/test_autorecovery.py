@@ -138,6 +138,24 @@ def test_an_active_writer_replaces_the_bookie_itself_and_is_not_fenced() -> None
     play(scenario, bookies=4)
 
 
+def test_a_ledger_that_is_deleted_while_its_repair_waits_is_no_failure(caplog) -> None:
+    async def scenario(s: Scenario) -> None:
+        writer = await s.create(bk := await s.connect("w"))
+        await s.append(writer, 5)
+        await healers(s, "h", openLedgerRereplicationGracePeriod=200_000)
+        await power_off(s, sorted(names_in(s, writer))[0])
+        await asyncio.sleep(100)
+        marks = s.cluster.driver("w").underreplication
+        assert await s.on("w", marks.info(writer.id))
+        s.ledger(writer).delete_started = True
+        await s.on("w", bk.delete_ledger(writer.id))
+        await asyncio.sleep(200)
+        assert not await s.on("w", marks.info(writer.id))
+
+    play(scenario, bookies=4)
+    assert "deferred repair" not in caplog.text
+
+
 def test_another_worker_takes_over_from_one_that_dies() -> None:
     async def scenario(s: Scenario) -> None:
         ledgers = await closed_ledgers(s, 8)

@@ -279,6 +279,8 @@ class ReplicationWorker:
             try:
                 if await while_held(self._tasks, lock, work()):
                     await lock.mark_replicated()
+            except (NoSuchLedgerOnMetadataError, NoSuchLedger):
+                pass  # it was deleted, and the next attempt clears its mark
             except (MetadataError, BKError, LockLostError) as error:
                 log.warning("the deferred repair of ledger %d failed: %s", lock.ledger_id, error)
             finally:
