@@ -41,7 +41,7 @@ def checkout(text: str) -> Path:
 OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "pairs": (count, "measurements of each side"),
     "seconds": (positive, "duration of a measurement"),
-    "minutes": (positive, "duration of the transactions on etcd"),
+    "minutes": (positive, "duration of a sustained load"),
     "warm": (positive, "minimum warm-up of a JVM, in seconds"),
     "age": (float, "seconds for which the bookies run before a measurement"),
     "peers": (str, "versions of Apache BookKeeper"),
@@ -92,7 +92,7 @@ CASES = {
         "the speed targets, against Java and an earlier checkout",
         _JAVA | {"seconds": 10.0, "baseline": None, "large-pairs": 1},
     ),
-    "cpu": Case("append_cpu", "CPU time per append against a checkout", {"baseline": None, "pairs": 3, "seconds": 5.0}),
+    "cpu": Case("append_cpu", "CPU time per append against a checkout", {"baseline": None, "pairs": 4, "seconds": 5.0}),
     "cliffs": Case("cliffs", "cost per entry, with one setting changed at a time", {"entries": 60_000}),
     "tls": Case("tls", "CPU time per entry with mutual TLS and without", {"pairs": 4, "scale": 1.0}),
     "nodes": Case(
@@ -100,6 +100,7 @@ CASES = {
         "three secure nodes with a round trip of 2 ms (needs root)",
         {"baseline": None, "pairs": 3, "scale": 1.0},
     ),
+    "mixed": Case("mixed", "latency and memory of those nodes under mixed load (needs root)", {"minutes": 60.0}),
     "disk": Case("disk", "the payload that the disk can take for three bookies", {"seconds": 3.0}),
     "instances": Case("instances", "one and two bookies on a machine", {"pairs": 1, "seconds": 15.0}),
     "hostile": Case("hostile", "a client beside misbehaving connections", {"seconds": 120.0, "connections": 200}),

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from tests.chaos.process import PATIENCE, until
 from tests.support.joined import COMMAND, JoinedCluster, voters_in
+from tests.support.kafka_workloads import GRANTS
 from tests.support.programs import require
 
 from . import meter
@@ -28,6 +29,7 @@ from .run import Run
 from .servers import OURS, System
 
 SUBNET = "10.9.0"
+KINDS = "node", "etcd", "bookie", "broker", "autorecovery", "maintain", "backup"
 
 _CONFIGURE = f"""
 ip link set lo up
@@ -62,13 +64,13 @@ def connect_machines(stack: ExitStack, control: Path) -> list[list[str]]:
 class SecureNodes:
     """A cluster that runs until `stack` closes. `root` gets the clients' profiles, and the links' control file."""
 
-    def __init__(self, stack: ExitStack, system: System, root: Path) -> None:
+    def __init__(self, stack: ExitStack, system: System, root: Path, *options: str) -> None:
         self._stack, self._root, self.environment = stack, root, system.environment()
         self.environment["PATH"] += f"{os.pathsep}{Path(require('etcd')).parent}"
         *self._prefixes, self.client = connect_machines(stack, root / "delay")
-        self._cluster = JoinedCluster(root, 3, ("--broker", "--set", "broker.tail.cache.bytes=1000000"))
+        self.machines = JoinedCluster(root, 3, ("--broker", *options)).machines
 
-    def _command(self, *words: object, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def command(self, *words: object, check: bool = True) -> subprocess.CompletedProcess[str]:
         argv = [*self._prefixes[0], *COMMAND, *map(str, words)]
         done = subprocess.run(
             argv, cwd=self._root, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
@@ -78,8 +80,8 @@ class SecureNodes:
         return done
 
     async def start(self) -> None:
-        machines, hosts = self._cluster.machines, [f"{SUBNET}.{number}" for number in (1, 2, 3)]
-        self._command("cluster", "create", *hosts, "--dir", machines[0].directory)
+        machines, hosts = self.machines, [f"{SUBNET}.{number}" for number in (1, 2, 3)]
+        self.command("cluster", "create", *hosts, "--dir", machines[0].directory)
         self._stack.callback(lambda: asyncio.run(self._kill()))
         for machine, host, prefix in zip(machines, hosts, self._prefixes, strict=True):
             machine.host, machine.join = host, self._root / f"{host}.join"
@@ -87,30 +89,39 @@ class SecureNodes:
         for machine in machines:
             await machine.ready()
         join = "--join", machines[0].join
-        self._command("profile", "create", "native", *join)
-        grants = "--write=t*", "--read=t*", "--group=g*", "--transactional-id=x*"
-        self._command("profile", "create", "kafka", *join, "--kafka", *grants)
-        status = partial(self._command, "cluster", "status", "--json", *join, check=False)
+        self.command("profile", "create", "native", *join)
+        self.command("profile", "create", "kafka", *join, "--kafka", *GRANTS)
+        status = partial(self.command, "cluster", "status", "--json", *join, check=False)
         await until(lambda: voters_in(status()) == set(hosts), "three voters", interval=1)
 
     def _children(self) -> list[int]:
-        running = [each.process for each in self._cluster.machines if each.process.running]
+        running = [each.process for each in self.machines if each.process.running]
         return [pid for each in running for pid in meter.descendants(each.pid)]
 
-    def pids(self, command: str) -> list[int]:
-        return [pid for pid in self._children() if command in Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:6]]
+    def processes(self) -> dict[str, int]:
+        """Return the id of each process, by a name such as `broker 2`."""
+        found = {}
+        for number, machine in enumerate(self.machines, 1):
+            for pid in machine.process.pid, *meter.descendants(machine.process.pid):
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    words = [Path(each).name for each in Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:6]]
+                    found |= {f"{kind} {number}": pid for kind in KINDS if kind in words}
+        return dict(sorted(found.items()))
+
+    def pids(self, kind: str) -> list[int]:
+        return [pid for name, pid in self.processes().items() if name.startswith(kind)]
 
     async def _kill(self) -> None:
         for pid in self._children():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        await asyncio.gather(*(each.process.kill() for each in self._cluster.machines))
+        await asyncio.gather(*(each.process.kill() for each in self.machines))
 
 
 def measure(row: str, workload: str, run: Run) -> None:
     def side(system: System) -> Figures:
         with tempfile.TemporaryDirectory(prefix="data-", dir=run.options.directory) as root, ExitStack() as stack:
-            nodes = SecureNodes(stack, system, Path(root))
+            nodes = SecureNodes(stack, system, Path(root), "--set", "broker.tail.cache.bytes=1000000")
             asyncio.run(nodes.start())
             servers = json.dumps({name: nodes.pids(name) for name in ("broker", "bookie")})
             argv = [sys.executable, "-m", "bench.programs.node_client", workload, root, run.options.scale, servers]

@@ -15,11 +15,12 @@ import select
 import struct
 import sys
 import time
-from collections import deque
+from heapq import heappop, heappush
 from pathlib import Path
 
 DEVICE = "delayed"
-_DELAY = struct.Struct("d")
+_DELAY, _LIMIT = struct.Struct("d"), struct.Struct("II")
+_QUEUE_SECONDS = 1.0
 _TUNSETIFF, _TUN_WITHOUT_HEADERS = 0x400454CA, 0x1001
 
 
@@ -27,6 +28,14 @@ def set_round_trip(control: Path, ms: float) -> None:
     control.touch()
     with control.open("r+b") as file:
         file.write(_DELAY.pack(ms / 2000))
+        file.truncate(_DELAY.size + _LIMIT.size)
+
+
+def limit_port(control: Path, port: int, bytes_per_second: int) -> None:
+    """Send the packets for one TCP port through a narrow link, which drops what overflows its queue. 0 ends that."""
+    with control.open("r+b") as file:
+        file.seek(_DELAY.size)
+        file.write(_LIMIT.pack(port, bytes_per_second))
 
 
 def open_device(pid: str) -> int:
@@ -39,17 +48,23 @@ def open_device(pid: str) -> int:
 
 
 def main(control: str, *pids: str) -> None:
-    delay = mmap.mmap(os.open(control, os.O_RDWR), _DELAY.size)
+    settings, busy_until = mmap.mmap(os.open(control, os.O_RDWR), 0), 0.0
     devices = [*map(open_device, pids)]
-    packets: deque[tuple[float, bytes]] = deque()
+    packets: list[tuple[float, bytes]] = []
+    os.nice(-10)  # a network does not wait for a CPU
     print(flush=True)
     while True:
         for device in select.select(devices, [], [], max(packets[0][0] - time.monotonic(), 0) if packets else None)[0]:
             packet = os.read(device, 1 << 16)
             if packet[0] >> 4 == 4 and 1 <= packet[19] <= len(devices):
-                packets.append((time.monotonic() + _DELAY.unpack(delay)[0], packet))
+                sent, (port, rate) = time.monotonic(), _LIMIT.unpack_from(settings, _DELAY.size)
+                if port and port == int.from_bytes(packet[22:24]):
+                    if busy_until > sent + _QUEUE_SECONDS:
+                        continue
+                    sent = busy_until = max(sent, busy_until) + len(packet) / rate
+                heappush(packets, (sent + _DELAY.unpack_from(settings)[0], packet))
         while packets and packets[0][0] <= time.monotonic():
-            _, packet = packets.popleft()
+            _, packet = heappop(packets)
             with contextlib.suppress(OSError):  # the device is not up yet
                 os.write(devices[packet[19] - 1], packet)
 

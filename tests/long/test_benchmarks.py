@@ -30,6 +30,7 @@ ARGUMENTS = {
     "cpu": f"{SHORT} {BASELINE} --only '100 B, 100'",
     "tls": "--pairs 1 --scale 0.01",
     "nodes": "--pairs 1 --scale 0.02 --only '2 ms'",
+    "mixed": "--minutes 0.5",
     "cliffs": "--entries 500 --only default 2/2/2 down",
     "disk": "--seconds 0.3",
     "instances": SHORT,
@@ -56,7 +57,7 @@ def test_every_benchmark_is_listed():
 def test_benchmark(name, tmp_path):
     if name == "steady" and os.geteuid():
         unavailable("mounting a tmpfs needs root")
-    if name == "nodes" and os.geteuid():
+    if name in ("nodes", "mixed") and os.geteuid():
         unavailable("network namespaces need root")
     words = [name, *shlex.split(ARGUMENTS[name]), "--directory", tmp_path]
     output = run(sys.executable, "-m", "bench", *words, cwd=tmp_path, PYTHONPATH=str(ROOT))

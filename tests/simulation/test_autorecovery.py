@@ -138,7 +138,7 @@ def test_an_active_writer_replaces_the_bookie_itself_and_is_not_fenced() -> None
     play(scenario, bookies=4)
 
 
-def test_a_ledger_that_is_deleted_while_its_repair_waits_is_no_failure(caplog) -> None:
+def test_a_ledger_that_is_deleted_while_its_repair_waits_is_no_failure(capsys) -> None:
     async def scenario(s: Scenario) -> None:
         writer = await s.create(bk := await s.connect("w"))
         await s.append(writer, 5)
@@ -152,8 +152,8 @@ def test_a_ledger_that_is_deleted_while_its_repair_waits_is_no_failure(caplog) -
         await asyncio.sleep(200)
         assert not await s.on("w", marks.info(writer.id))
 
-    play(scenario, bookies=4)
-    assert "deferred repair" not in caplog.text
+    play(scenario, bookies=4, show=True)
+    assert "deferred repair of" not in capsys.readouterr().out
 
 
 def test_another_worker_takes_over_from_one_that_dies() -> None:

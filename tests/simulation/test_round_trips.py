@@ -4,6 +4,7 @@ Each node has a bookie, a broker and an etcd member. A count is the mean over th
 """
 
 import asyncio
+from functools import partial
 from itertools import product
 from statistics import mean
 
@@ -91,6 +92,23 @@ async def seek(nodes):
     return mean([await nodes.count(fetch(rng.randrange(end))) for _ in range(10)])
 
 
+async def create_topic(nodes):
+    topic = {"name": f"new-{nodes.s.etcd.leader}", "num_partitions": 3, "replication_factor": -1}
+    count = await nodes.count(nodes.client.call(None, "CreateTopics", topics=[topic]))
+    assert (await nodes.namespace.topics.get(topic["name"])).partitions == 3
+    return count
+
+
+async def delete_topic(nodes):
+    await create_topic(nodes)
+    name, client = f"new-{nodes.s.etcd.leader}", nodes.client
+    for index in range(3):
+        assert not (await client.retry(partial(client.produce, name, index, encode_batch(RECORDS))))["error_code"]
+    count = await nodes.count(client.call(None, "DeleteTopics", topic_names=[name]))
+    assert not await nodes.namespace.exists(f"{name}/0")
+    return count
+
+
 def round_trips(operation, seed=1):
     async def scenario(s):
         nodes, counts = Nodes(), []
@@ -105,7 +123,15 @@ def round_trips(operation, seed=1):
 
 @pytest.mark.parametrize(
     ("operation", "limit"),
-    [(transaction, 12), (takeover, 27), (roll, 24), (slowest_append_during_a_roll, 11), (seek, 5)],
+    [
+        (transaction, 12),
+        (takeover, 27),
+        (roll, 24),
+        (slowest_append_during_a_roll, 11),
+        (seek, 5),
+        (create_topic, 82),
+        (delete_topic, 195),
+    ],
 )
 def test_an_operation_stays_within_its_round_trips(operation, limit):
     assert round_trips(operation) <= limit

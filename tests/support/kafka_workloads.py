@@ -68,7 +68,7 @@ class Events:
             for index in range(PARTITIONS):
                 self._producer.produce(EVENTS, value, f"{index}.{self.sent % KEYS}", index, self._delivered)
             self.sent += 1
-        self._producer.poll(0)
+        self._producer.flush(0.5)  # a latency ends when its report is served
 
     def close(self):
         assert not self._producer.flush(PATIENCE)
