@@ -3,6 +3,9 @@
 It has a join file, etcd's data, profiles, lists in parts, Kafka's transactions and a copy of a producer's state. Its
 backup is older than all records, so a restore needs their labels, a receipt, and the pages in a coordinator's snapshot.
 The keys in it protect nothing else.
+
+From 0.6.0 on, it also has profiles with a role and a revocation, receipts of a deletion and a setting, a group with the
+consumer protocol, a Python producer's segment, and tables that omit a field.
 """
 
 import contextlib
@@ -15,9 +18,11 @@ import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient
 
 import bookkeeper
+import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.runtime.ports import PORTS_VARIABLE, free_port
 from tests.chaos.process import PATIENCE
+from tests.support.tables import FORMATS
 from tests.support.waiting import wait_until
 
 from . import node
@@ -87,6 +92,31 @@ def publish(namespace):
     return namespace.publish_segments({"published": [draft]}, PUBLISHED, staging=staging)
 
 
+def add_person(namespace, number, **options):
+    """Store a record, update the tables, and return the offset that a group with the consumer protocol gets next."""
+    with namespace.topics.open_producer("people") as producer:
+        producer.send(json.dumps({"id": number, "email": "private"}).encode(), key=b"%d" % (number % 2))
+    store = bookkeeper.ServerConfiguration.from_file("conf/node.conf").metadataServiceUri
+    for name in FORMATS:
+        where = f"distributedlog-{store}?namespace=/logs", "people", f"{ROOT}/{name}"
+        bookkeeper.spark.to_table(None, *where, format=name, mode="latest", profile="app.profile", **options)
+    settings = client_settings(group_id="mailing", group_protocol="consumer", auto_offset_reset="earliest")
+    with contextlib.closing(ck.Consumer(settings)) as consumer:
+        consumer.subscribe(["people"])
+        consumer.commit(record := consumer.poll(PATIENCE), asynchronous=False)
+    return record.offset()
+
+
+def write_later_formats(namespace):
+    for name in ("reader", "left"):
+        command("profile", "create", name, "--role", "read", *JOIN, "--namespace", "/logs")
+    command("profile", "revoke", "left", *JOIN, "--namespace", "/logs")
+    namespace.topics.delete("dropped")
+    namespace.topics.alter("people", configs={"retention.ms": str(1000 * CENTURY)})
+    for number in range(2):
+        assert add_person(namespace, number, omit="email", updates="merge-on-read") == number
+
+
 def main():
     with patch.dict(os.environ, {PORTS_VARIABLE: "9300-9899"}):  # the records fix the ports
         bookies, broker, etcd = free_port(3), free_port(), free_port(3)
@@ -101,12 +131,12 @@ def main():
     Path("node.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     command("cluster", "create", HOST, "--dir", ROOT, "--etcd-port", str(etcd))
     with running():
-        rights = "--read=*", "--write=*", "--group=billing", "--transactional-id=*"
+        rights = "--read=*", "--write=*", "--group=*", "--transactional-id=*"
         command("profile", "create", "app", *JOIN, "--namespace", "/logs")
         command("profile", "create", "shop", "--kafka", *rights, *JOIN, "--namespace", "/logs")
         command("acl", "add", "--principal", "User:*", "--operation", "delete", "--topic", "deleted", *OWN)
         with open_namespace() as namespace:
-            for name in ("transfers", "deleted"):
+            for name in ("transfers", "deleted", "dropped", "people"):
                 namespace.topics.create(name, 1)
             command("metadata", "backup", "early.backup", "--conf", "conf/node.conf")
             begin("teller", COMMITTED[0], 1).commit_transaction(PATIENCE)
@@ -117,6 +147,8 @@ def main():
             begin("teller", COMMITTED[1], 3).commit_transaction(PATIENCE)
             delete_records()
             publish(namespace)
+            if bookkeeper.__version__ != "0.5.0":
+                write_later_formats(namespace)
             begin("abandoned", b"open", 4)
 
 

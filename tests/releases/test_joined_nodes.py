@@ -1,18 +1,21 @@
 """The nodes of `joined.py` serve their clients' profiles and keep their transactions, also after a restore."""
 
 import shutil
+from pathlib import Path
 
 import confluent_kafka as ck
 import pytest
 
+import bookkeeper.sync
 from tests.chaos.process import PATIENCE
 from tests.support.programs import require
+from tests.support.tables import FORMATS, query, rows
 
 from . import joined
 from .archives import archives, case
 from .cluster import ROOT
 from .joined import COMMITTED, JOIN
-from .operated import command
+from .operated import CENTURY, command
 from .test_stored_clusters import payloads
 
 pytestmark = [
@@ -39,3 +42,20 @@ def test_only_committed_records_and_offsets_are_served(restores):
             assert [each.value for each in namespace.topics.read("transfers", "earliest")] == [*COMMITTED, b"last"]
             assert joined.publish(namespace).already
             assert payloads(namespace, "published") == [b"row"]
+            if Path("reader.profile").exists():
+                check_later_formats(namespace)
+
+
+def check_later_formats(namespace):
+    assert "dropped" not in [each.name for each in namespace.topics.list()]
+    assert namespace.topics.get("people").configs["retention.ms"] == str(1000 * CENTURY)
+    assert joined.add_person(namespace, 2) == 2
+    for name in FORMATS:
+        assert rows(Path(name).absolute(), "id") == [(1,), (2,)]
+        assert "email" not in query(Path(name).absolute()).column_names
+    with bookkeeper.sync.open_namespace("/logs", profile="reader.profile") as reading:
+        assert payloads(reading, "published") == [b"row"]
+        with pytest.raises(bookkeeper.BookKeeperError, match="role"):
+            reading.delete("published")
+    with pytest.raises(bookkeeper.BookKeeperError, match="revoked"):
+        bookkeeper.sync.open_namespace("/logs", profile="left.profile")
