@@ -6,18 +6,20 @@ Each host has a TUN device and no other link, so nothing can leave. One thread f
 import contextlib
 import ctypes
 import fcntl
+import math
 import os
 import select
 import socket
 import struct
 import threading
 import time
-from collections import deque
 from concurrent.futures import ThreadPoolExecutor
+from heapq import heappop, heappush
 from typing import NamedTuple
 
 CLONE_NEWNET, TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x40000000, 0x400454CA, 0x1, 0x1000
 INTERFACE, MTU = "eth0", 9000
+QUEUE_SECONDS = 3
 
 
 class Packet(NamedTuple):
@@ -47,7 +49,7 @@ class Network:
     """A context manager. Every packet takes `delay` seconds."""
 
     def __init__(self, delay=0.0):
-        self._delay, self._devices, self._rules, self._in_flight = delay, {}, (), deque()
+        self._delay, self._devices, self._rules, self._in_flight = delay, {}, (), []
         self._lock, self._readable, self._running = threading.Lock(), select.epoll(), True
         self._thread = threading.Thread(target=self._forward, name="network", daemon=True)
 
@@ -76,10 +78,26 @@ class Network:
                 self._readable.unregister(device)
                 os.close(device)
 
-    @contextlib.contextmanager
     def dropping(self, rule):
         """Drop every `Packet` for which `rule` is true."""
-        before, self._rules = self._rules, (*self._rules, rule)
+        return self._delaying(rule, lambda _: math.inf)
+
+    def narrowing(self, rule, bytes_per_second):
+        """Send those packets through one narrow link, which drops what overflows its queue."""
+        busy_until = 0.0
+
+        def seconds(size):
+            nonlocal busy_until
+            if busy_until > (now := time.monotonic()) + QUEUE_SECONDS:
+                return math.inf
+            busy_until = max(now, busy_until) + size / bytes_per_second
+            return busy_until - now
+
+        return self._delaying(rule, seconds)
+
+    @contextlib.contextmanager
+    def _delaying(self, rule, seconds):
+        before, self._rules = self._rules, (*self._rules, (rule, seconds))
         try:
             yield
         finally:
@@ -94,7 +112,7 @@ class Network:
                     if device in self._devices.values():
                         self._receive(device)
                 while self._in_flight and self._in_flight[0][0] <= time.monotonic():
-                    _, destination, data = self._in_flight.popleft()
+                    _, destination, data = heappop(self._in_flight)
                     with contextlib.suppress(KeyError, OSError):  # the host is off, or its link is not up yet
                         os.write(self._devices[destination], data)
 
@@ -105,5 +123,6 @@ class Network:
             return
         if data[0] >> 4 == 4:
             packet = Packet.parse(data)
-            if not any(rule(packet) for rule in self._rules):
-                self._in_flight.append((time.monotonic() + self._delay, packet.destination, data))
+            delay = self._delay + sum(seconds(len(data)) for rule, seconds in self._rules if rule(packet))
+            if delay < math.inf:
+                heappush(self._in_flight, (time.monotonic() + delay, packet.destination, data))

@@ -31,6 +31,11 @@ ORDERS, POSTINGS, PARTITIONS = "shop.public.orders", "postings", 3
 NAMESPACE = f"distributedlog-{URI}?namespace=/streams"
 BATCH_SECONDS, CALL_SECONDS = 15, 20
 ICEBERG = {"format": "iceberg", "portable_names": True}
+FILTERS = {
+    "orders": ("note >= 'z'", "note like 'z7%'", "note = md5('3')", "weight = 'NaN'", "weight < 9", "id in (5, 9)"),
+    "items": ("stock < 0", "price = 12.50", "body is null", "name like 'naïve%'", "due < date '2000-01-01'"),
+}
+"""Conditions by which Spark skips files. `weight > 9` would miss NaN, also in a table that Spark has written."""
 
 
 class Transfers:
@@ -120,12 +125,15 @@ class Pipeline:
     def _start_sources(self, stack, seed):
         self._database = stack.enter_context(postgres())
         self._shop = Shop(self._database, seed, flattened=False)
-        self._database("create table orders (id int primary key, note text)")
+        self._database("create table orders (id int primary key, note text, weight float8)")
         self._debezium = stack.enter_context(Debezium(self._root, self._database, "", {}, self._cluster.files / "shop"))
         self._debezium.catch_up()
 
     def _add_order(self):
-        self._database(f"insert into orders values ({(number := next(self._ids))}, md5('{number}'))")
+        """Parquet's statistics leave out a long text or a NaN, but Iceberg's bounds must cover them."""
+        number = next(self._ids)
+        text = f"md5('{number}')" if number % 7 else f"repeat('z{number}', 3000)"
+        self._database(f"insert into orders values ({number}, {text}, '{number if number % 5 else 'NaN'}')")
         self.orders = number
 
     def _change_rows(self):
@@ -205,12 +213,17 @@ class Pipeline:
             await self.on_client(step)
 
     async def assert_exact(self, sql):
-        def read(name):
-            return asyncio.to_thread(lambda: sql(f"select * from {sql.name(self._lake / name)}"))
+        def read(name, condition="true"):
+            return asyncio.to_thread(lambda: sql(f"select * from {sql.name(self._lake / name)} where {condition}"))
 
         self.transfers.assert_exact(await read(POSTINGS))
         for name in "items", "orders":
             assert_same_rows(await read(name), await self.on_client(self._database.dump, name), name)
+            for condition in FILTERS[name]:
+                found = await read(name, condition)
+                expected = await self.on_client(self._database, f"select id from {name} where {condition} order by id")
+                assert sorted(found["id"].to_pylist()) == [*map(int, expected.split())], f"{name} where {condition}"
+                assert expected or name == "items"
 
 
 @contextlib.asynccontextmanager

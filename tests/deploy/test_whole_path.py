@@ -32,6 +32,7 @@ CLOCK_JUMPS = -3, 8 * 24, 400 * 24
 """Hours beyond the limit of a record's timestamp, the life of offsets, and the life of a certificate."""
 PROCESSES = b"\0broker\0", b"\0bookie\0", b"--initial-cluster"
 FREE_SHARES = 0, 0.02
+BOOKIE_PORT, SLOW_BYTES_PER_SECOND = 3181, 12_000
 
 
 class ClusterWithClocks(JoinedCluster):
@@ -70,8 +71,8 @@ class Faults:
         self._configured_at = time.time()
 
     def in_random_order(self):
-        unattended = self.lose_power, self.jump_a_clock, self.hang_a_process
-        return self._dice.sample([*unattended, self.fill_the_disks, self.replace_a_machine, self.destroy_the_store], 6)
+        unattended = self.lose_power, self.jump_a_clock, self.hang_a_process, self.slow_a_bookie
+        return self._dice.sample([*unattended, self.fill_the_disks, self.replace_a_machine, self.destroy_the_store], 7)
 
     def _variant(self, variants):
         return variants[self._seed % len(variants)]
@@ -95,6 +96,16 @@ class Faults:
         node, word = self._cluster.nodes[self._victim()], self._variant(PROCESSES)
         os.kill(hung := process_of(node.pid, word), signal.SIGSTOP)
         await until(lambda: process_of(node.pid, word) not in (None, hung), "the hung process to be replaced")
+
+    async def slow_a_bookie(self):
+        async def is_diagnosed():
+            self._pipeline.assert_running()
+            return '"lagging-bookies"' in (await self._cluster.command("doctor", "--json", check=False)).stdout
+
+        bookie, network = (self._victim().address, BOOKIE_PORT), self._cluster.network
+        with network.narrowing(lambda packet: (packet.destination, packet.port) == bookie, SLOW_BYTES_PER_SECOND):
+            await until(is_diagnosed, "doctor to report the slow bookie", interval=10)
+            await self._pipeline.progress()
 
     async def fill_the_disks(self):
         async def is_diagnosed():
