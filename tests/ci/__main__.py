@@ -14,6 +14,7 @@ from collections import Counter
 from datetime import date
 from pathlib import Path
 
+from . import postponing
 from .jobs import COMPLETED, Job, may_start_spark, run_jobs, runs_alone
 from .plugin import NOT_REACHED, read_causes, read_durations
 from .shards import ALWAYS, DURATIONS, STATE, Durations, Rotation, by_file, function_of, guarantee_files, shards_of
@@ -23,8 +24,11 @@ TARGETS = {"quick": "test", "standard": "test-standard", "site": "site", "intero
 LONG = [sys.executable, "-m", "pytest", "-m", "long", "--stage=long", "--timeout=3600", "-rfEs"]
 
 MINUTES = 85
-MARGIN = 1.3
+MARGIN = 1.6
 """A shard is chosen only if it would still end in time when it takes this many times longer than expected."""
+
+STAGE_MARGIN = 1.15
+"""The same for the other stages, whose many tests vary less in sum."""
 
 
 def parse_arguments():
@@ -37,7 +41,7 @@ def parse_arguments():
     parser.add_argument("--plan", action="store_true", help="print the shards, and run no test")
     parser.add_argument("--record", action="store_true", help=f"store the measured durations in {DURATIONS.name}")
     for name, kind, default, meaning in (
-        ("minutes", float, None, f"stop and fail after this time: by default {MINUTES}, unless --all or --paths"),
+        ("minutes", float, None, f"stop and fail after this time: {MINUTES}, unless --all, --paths or --record"),
         ("grace", float, 0.75, "minutes in which stopped tests may clean up"),
         ("started", float, time.time(), "when set-up began, in seconds since 1970"),
         ("workers", int, 2, "processes in the long stage"),
@@ -50,7 +54,7 @@ def parse_arguments():
         )
     options = parser.parse_args()
     if options.minutes is None:
-        options.minutes = math.inf if options.all or options.paths else MINUTES
+        options.minutes = math.inf if options.all or options.paths or options.record else MINUTES
     if not (options.minutes > 0 and options.grace >= 0 and options.workers > 0):
         parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE must not be negative")
     options.cutoff = time.monotonic() + options.started - time.time() + 60 * options.minutes
@@ -63,9 +67,21 @@ def run(jobs, options, workers=1):
     return jobs
 
 
-def run_target(stage, options, scratch):
+def files_to_postpone(stage, options, measured, seconds_left):
+    """Return the files without which this stage and the later ones fit, at the speed of the `measured` stages."""
+    if stage not in postponing.STAGES:
+        return {}
+    durations, later = options.durations, {*options.stages} - {*measured}
+    reserved = MARGIN * durations.of_shard(ALWAYS) if "long" in later else 0
+    available = (seconds_left / durations.slowdown(measured) - reserved) / STAGE_MARGIN
+    share = 1 - available / sum(durations[each] for each in later - {"long"})
+    state = options.state.with_name(f"postponed-{stage}.json")
+    return postponing.postpone(durations, stage, share, state, date.today().toordinal())
+
+
+def run_target(stage, options, scratch, postponed=()):
     progress, target = scratch / stage, TARGETS[stage]
-    argument = shlex.quote(f"--progress={progress}")
+    argument = shlex.join([f"--progress={progress}", *(f"--deselect={path}" for path in postponed)])
     environ = {"PYTEST_ARGS": f"{os.getenv('PYTEST_ARGS', '')} {argument}", "MAKEFLAGS": ""}
     return run([Job(f"make {target}", ["make", "--no-print-directory", target], progress, environ)], options)
 
@@ -141,10 +157,15 @@ def record(stage, jobs, options):
         durations.record({name: seconds for job in jobs for name, seconds in read_durations(job.progress).items()})
         if options.all and has_passed(jobs):
             existing = {name for job in jobs for each in job.tests for name in (each, function_of(each))}
-            for name in durations.keys() - existing - TARGETS.keys():
-                del durations[name]
+            for name in durations.keys() - existing:
+                if name.partition(" ")[0] not in TARGETS:
+                    del durations[name]
     elif jobs[0].state == "passed":
         durations.record({stage: jobs[0].seconds})
+        if stage in postponing.STAGES:
+            tests = read_durations(jobs[0].progress)
+            files = {path: sum(map(tests.get, ids)) for path, ids in by_file(tests).items()}
+            postponing.record_files(durations, stage, files)
     DURATIONS.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n")
 
 
@@ -177,14 +198,21 @@ def main():
         return print_plan(options)
     jobs, times = [], [("set-up", time.time() - options.started, {})]
     scratch = Path(tempfile.mkdtemp(prefix="ci-"))
+    measured, postponed = {}, []
     for stage in dict.fromkeys(options.stages):
-        began, earlier = time.monotonic(), {name: seconds for name, seconds, _ in times}
-        ran = run_long(options, scratch, earlier) if stage == "long" else run_target(stage, options, scratch)
-        times.append((stage, time.monotonic() - began, count(ran)))
+        began = time.monotonic()
+        files = files_to_postpone(stage, options, measured, options.cutoff - began)
+        ran = run_long(options, scratch, measured) if stage == "long" else run_target(stage, options, scratch, files)
+        seconds = time.monotonic() - began
+        times.append((stage, seconds, count(ran)))
+        measured[stage] = seconds / (1 - sum(files.values()) / options.durations[stage]) if files else seconds
+        postponed += files
         jobs += ran
-        if options.record:
+        if options.record and not files:
             record(stage, ran, options)
     total, passed = count(jobs), has_passed(jobs)
+    if postponed:
+        print("\n=== postponed to a later run, because this host is slow", *postponed, sep="\n")
     if causes := read_causes(scratch):
         print("\n=== causes", causes, sep="\n")
     print("\n=== summary", *sorted((line for job in jobs for line in omissions(job)), reverse=True), sep="\n")
