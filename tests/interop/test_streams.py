@@ -225,6 +225,15 @@ async def test_seen_while_it_is_written(client: str, writes: Streams, other: Str
     await both_read(writes, other, log, seen)
 
 
+@verifies(AREA, "a Java reader that replaces a stuck one resumes inside an entry")
+async def test_replacing_a_stuck_java_reader_repeats_no_record(java, ours):
+    writer = await ours.writer(log := await new_log(ours))
+    seen = await together(writer)
+    await writer.close()
+    found = await java._ask_reader("read", log=log, replace=True)
+    assert [txid for _, txid, _, _ in found["records"]] == [each.txid for each in seen]
+
+
 @EACH
 @verifies(AREA, "rolled segments: both read across them, and number the records alike")
 async def test_rolled(client: str, writes: Streams, other: Streams, log: str) -> None:

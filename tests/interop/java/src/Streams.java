@@ -243,7 +243,8 @@ public final class Streams extends Commands {
      * From a position or a transaction id to what can be read now; "end" says whether the log was sealed.
      *
      * <p>The reader gives nothing at the end, and also before it, between two segments, when the machine is slow. Once in
-     * some hundred runs it never goes on, with nothing under way: another one does.
+     * some hundred runs it never goes on, with nothing under way: another one does. That one starts at the beginning of
+     * an entry, so the records that it repeats are skipped. With replace=true, the reader is replaced after each record.
      */
     private String read() throws Exception {
         var found = new ArrayList<String>();
@@ -256,11 +257,17 @@ public final class Streams extends Commands {
         LogReader reader = byTxid ? log().openLogReader(least) : log().openLogReader(next);
         long begun = System.nanoTime();
         long heard = begun;
+        boolean replaced = false;
         try {
             while (more || sealed) {
-                LogRecordWithDLSN record = reader.readNext(true);
+                boolean stuck = options.containsKey("replace") && !found.isEmpty() && !replaced;
+                LogRecordWithDLSN record = stuck ? null : reader.readNext(true);
                 long now = System.nanoTime();
                 if (record != null) {
+                    if (replaced && record.getDlsn().compareTo(next) < 0) {
+                        continue;
+                    }
+                    replaced = false;
                     found.add(show(record));
                     next = record.getDlsn().getNextDLSN();
                     byTxid = false;
@@ -268,10 +275,11 @@ public final class Streams extends Commands {
                     heard = now;
                 } else if (now - begun > TimeUnit.SECONDS.toNanos(TIMEOUT_SECONDS)) {
                     throw new TimeoutException("the reader stays behind " + show(last));
-                } else if (now - heard > TimeUnit.SECONDS.toNanos(STUCK_SECONDS)) {
+                } else if (stuck || now - heard > TimeUnit.SECONDS.toNanos(STUCK_SECONDS)) {
                     System.err.println("a reader does not go on, another one begins at " + next);
                     reader.close();
                     reader = byTxid ? log().openLogReader(least) : log().openLogReader(next);
+                    replaced = !found.isEmpty();
                     heard = now;
                 } else {
                     Thread.sleep(2);
