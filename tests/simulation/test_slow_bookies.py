@@ -9,6 +9,7 @@ from contextlib import aclosing
 
 import pytest
 
+from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.simulation.world.cluster import STORE
@@ -276,6 +277,25 @@ def test_autorecovery_does_not_fence_a_writer_that_skips_a_slow_bookie():
         assert await load.keeps_pace(70)
 
     play(scenario, 4, delayEnsembleChange=True)
+
+
+def test_repair_does_not_read_the_whole_ledger_from_a_skipped_bookie(monkeypatch):
+    reads, each = [], Replicas.each
+
+    def counted(self, bookie, entry_ids):
+        reads.extend([bookie] * len(entry_ids))
+        return each(self, bookie, entry_ids)
+
+    async def scenario(s):
+        load = await skipping(s)
+        slow, skipped = load.members[0], load.writer.last_add_confirmed - 1
+        assert not s.tap.promises[slow].has(load.writer.id, skipped)
+        monkeypatch.setattr(Replicas, "each", counted)
+        await Healer(s, "healer").start()
+        await s.until(lambda: s.tap.promises[slow].has(load.writer.id, skipped))
+        assert 0 < reads.count(s.cluster.bookie_id(slow)) < skipped / 10
+
+    play(scenario)
 
 
 def test_new_ledgers_avoid_a_slow_bookie_for_a_while():

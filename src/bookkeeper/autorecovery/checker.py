@@ -33,6 +33,8 @@ class Damage:
     bad: frozenset[int]
     silent: frozenset[BookieId] = frozenset()
     """The bad bookies that are unregistered or did not respond. Their copies may be intact."""
+    failed_reads: tuple[tuple[int, int], ...] = ()
+    """Pairs of an ensemble index and an entry that its bookie did not return intact."""
 
     @property
     def bookies(self) -> list[BookieId]:
@@ -72,17 +74,20 @@ class LedgerChecker:
         others = [index for index in range(len(fragment.ensemble)) if index not in gone]
         replies = await asyncio.gather(*(self._first_bad(replicas, fragment, index, percentage) for index in others))
         failed = {index: reply for index, reply in zip(others, replies, strict=True) if reply is not None}
-        silent = gone.union(index for index, reply in failed.items() if reply.transient)
-        return Damage(fragment, gone.union(failed), frozenset(fragment.ensemble[index] for index in silent))
+        silent = gone.union(index for index, (_, reply) in failed.items() if reply.transient)
+        reads = tuple((index, entry_id) for index, (entry_id, _) in failed.items())
+        return Damage(fragment, gone.union(failed), frozenset(fragment.ensemble[index] for index in silent), reads)
 
-    async def _first_bad(self, replicas: Replicas, fragment: Fragment, index: int, percentage: int) -> Reply | None:
-        """Read a sample of a fragment from one bookie. Returns its first response that is not a valid copy, or None."""
+    async def _first_bad(
+        self, replicas: Replicas, fragment: Fragment, index: int, percentage: int
+    ) -> tuple[int, Reply] | None:
+        """Read a sample of a fragment from one bookie. Returns the first bad entry and its response, or None."""
         bookie = fragment.ensemble[index]
         sample = fragment.sample(index, percentage, self._random)
         while entries := [*islice(sample, self._at_once)]:
             async for entry_id, reply in replicas.each(bookie, entries):
                 if not isinstance(replicas.examine(entry_id, reply), Copy):
-                    return reply
+                    return entry_id, reply
         return None
 
 

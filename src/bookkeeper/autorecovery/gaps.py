@@ -90,6 +90,11 @@ class GapFinder:
                 return group[0]
         return None
 
+    async def is_damaged(self, bookie: BookieId, entry_id: int) -> bool:
+        """Whether a bookie lists an entry that it cannot return intact. Raises `BKError` if it is unreachable."""
+        listed = await self._list(bookie)
+        return listed is not None and entry_id in listed and bool(await self._unreadable(bookie, [entry_id]))
+
     async def _unreadable(self, bookie: BookieId, entry_ids: list[int]) -> list[int]:
         found = []
         async for entry_id, reply in self._replicas.each(bookie, entry_ids):

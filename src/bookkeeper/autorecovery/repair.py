@@ -170,7 +170,8 @@ class Repair:
         mark = await self._driver.underreplication.info(record.ledger_id)
         suspects = {bookie for damage in damages for bookie in damage.bookies}.union(mark.replicas if mark else ())
         # A damaged copy is normally moved off its bookie. Under a writer it can only be rewritten.
-        verified = {bookie for damage in damages if not damage.fragment.settled for bookie in damage.bookies}
+        growing = [damage for damage in damages if not damage.fragment.settled]
+        doubtful = {each.fragment.ensemble[index]: entry for each in growing for index, entry in each.failed_reads}
         finder = GapFinder(Replicas(self._context, record, digest_of(record)))
         unfilled: dict[Fragment, set[int]] = {}
         copied = 0
@@ -180,7 +181,7 @@ class Repair:
                     continue  # its entries must all be read, which can wait while the mark stays anyway
                 if bookie not in silent:
                     try:
-                        copied += await self._fill(record, fragment, index, finder, silent, verify=bookie in verified)
+                        copied += await self._fill(record, fragment, index, finder, silent, doubtful.get(bookie))
                         continue
                     except BookKeeperError as error:
                         self._failed(fragment, error)
@@ -203,17 +204,22 @@ class Repair:
         index: int,
         finder: GapFinder,
         silent: Collection[BookieId],
-        *,
-        verify: bool,
+        doubtful: int | None,
     ) -> int:
-        """Copy the entries of a fragment that one bookie lacks to it, and return how many there were."""
+        """Copy the entries of a fragment that one bookie lacks to it, and return how many there were.
+
+        If its copy of the entry `doubtful` is damaged, all its copies are read. That entry may also be merely missing,
+        as the latest one is on every attempt while a writer skips the bookie.
+        """
         bookie, copied = fragment.ensemble[index], 0
+        is_java = await self.bookie_cache.is_java(bookie)
+        verify = is_java or (doubtful is not None and await finder.is_damaged(bookie, doubtful))
         avoided = [bookie, *silent]
         if not record.closed and fragment.first == record.last_ensemble[0]:
             others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
             peers = [each for each in fragment.ensemble if each not in avoided]
             fragment = await finder.with_tail(fragment, await self._listable(peers), await self._listable(others))
-        async for missing in finder.missing(fragment, index, verify=verify or await self.bookie_cache.is_java(bookie)):
+        async for missing in finder.missing(fragment, index, verify=verify):
             if bookie not in await self.bookie_cache.writable():
                 raise BookKeeperError(f"{bookie} lacks entry {missing[0]} and is not writable")
             await self.copy(record, fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
