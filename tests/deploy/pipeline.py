@@ -32,10 +32,10 @@ NAMESPACE = f"distributedlog-{URI}?namespace=/streams"
 BATCH_SECONDS, CALL_SECONDS = 15, 20
 ICEBERG = {"format": "iceberg", "portable_names": True}
 FILTERS = {
-    "orders": ("note >= 'z'", "note like 'z7%'", "note = md5('3')", "weight = 'NaN'", "weight < 9", "id in (5, 9)"),
+    "orders": ("note >= 'z'", "note like 'z7%'", "note = md5('3')", "weight > 1e9", "weight < 9", "id in (5, 9)"),
     "items": ("stock < 0", "price = 12.50", "body is null", "name like 'naïve%'", "due < date '2000-01-01'"),
 }
-"""Conditions by which Spark skips files. `weight > 9` would miss NaN, also in a table that Spark has written."""
+"""Conditions by which Spark skips files."""
 
 
 class Transfers:

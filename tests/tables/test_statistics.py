@@ -86,6 +86,57 @@ def test_spark_deletes_only_the_rows_that_match(pipeline, sql, monkeypatch):
     assert pipeline.rows("_offset") == [(0,), (1,), (5,)]
 
 
+NAN_FILTERS = {
+    "ratio > 9": [1],
+    "ratio != 0.5": [1],
+    "ratio = 'NaN'": [1],
+    "ratio < 9": [0, 3],
+    "ratio is null": [2],
+    "ratio is not null": [0, 1, 3],
+    "box.size > 9": [3],
+}
+
+
+def write_nans(pipeline):
+    pairs = (0.5, 1.5), (math.nan, 1.5), (None, None), (0.5, math.nan)
+    pipeline.send_values(*({"ratio": ratio, "box": {"size": size}, "tags": [1.5]} for ratio, size in pairs))
+    pipeline.run(portable_names=True)
+
+
+@pytest.mark.parametrize("size", [1, 4])
+def test_no_row_group_has_bounds_that_leave_out_a_nan(pipeline, monkeypatch, size):
+    def groups(batches):
+        return (pa.table(each.slice(start, size)) for each in batches for start in range(0, len(each), size))
+
+    monkeypatch.setattr(tasks, "row_groups", groups)
+    write_nans(pipeline)
+    omitted = []
+    for path in pipeline.table.glob("data/*.parquet"):
+        footer = pq.read_metadata(path)
+        chunks = map(footer.row_group(0).column, range(footer.num_columns))
+        leaves = [each.path_in_schema for each in chunks if not each.is_stats_set]
+        omitted.append(sorted(name for name in leaves if ".list." not in name))
+    assert sorted(omitted, key=len) == [[], ["ratio"], ["box.size", "ratio"]][0 if size == 1 else 2 :]
+    for condition, expected in NAN_FILTERS.items():
+        assert sorted(n for (n,) in rows(pipeline.table, "_offset", f"where {condition}")) == expected, condition
+
+
+@pytest.mark.long
+def test_sparks_filters_find_nan(pipeline, sql):
+    write_nans(pipeline)
+    for condition, expected in NAN_FILTERS.items():
+        found = sql(f"select _offset from {sql.name(pipeline.table)} where {condition} order by 1")
+        assert found["_offset"].to_pylist() == expected, condition
+
+
+@pytest.mark.long
+def test_isnan_finds_the_rows_that_the_footers_of_earlier_releases_hide(pipeline, sql, monkeypatch):
+    monkeypatch.setattr(tasks, "footer_columns", lambda *_: True)
+    write_nans(pipeline)
+    select = f"select _offset from {sql.name(pipeline.table)} where ratio > 9"
+    assert [sql(each)["_offset"].to_pylist() for each in (select, f"{select} or isnan(ratio)")] == [[], [1]]
+
+
 @pytest.mark.parametrize("column", ["größe", "1st user-agent"])
 def test_a_partition_field_gets_a_valid_avro_name(iceberg, column):
     iceberg.send_values({"n": 1, column: "XL"}, {"n": 2, column: "S"})

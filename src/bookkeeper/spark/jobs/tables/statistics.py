@@ -6,7 +6,7 @@ Readers skip files by them, and Spark even deletes whole files by them. So each 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -44,6 +44,27 @@ class Statistics(NamedTuple):
 def count_nans(rows: pa.Table | pa.RecordBatch) -> dict[str, int]:
     """Count the NaNs of each top-level column of floats, which a Parquet footer does not show."""
     return {name: pc.sum(pc.is_nan(rows[name])).as_py() or 0 for name in _floats(rows.schema)}
+
+
+def columns_with_nans(rows: pa.Table) -> set[str]:
+    """Return the dotted paths of the floats that hold a NaN, outside lists and maps."""
+    while any(map(pa.types.is_struct, rows.schema.types)):
+        rows = rows.flatten()
+    return {
+        field.name
+        for field, values in zip(rows.schema, rows.columns, strict=True)
+        if pa.types.is_floating(field.type) and pc.any(pc.is_nan(values)).as_py()
+    }
+
+
+def footer_columns(schema: pa.Schema, with_nans: Collection[str]) -> list[str] | bool:
+    """Return the columns whose statistics a Parquet footer may hold, as PyArrow's `write_statistics`.
+
+    PyArrow's bounds leave out NaN, so `weight > 9` or `weight != 1` would skip a row group that has one.
+    """
+    if not with_nans:
+        return True
+    return [name for path, _ in _leaves(pa.struct(schema), ()) if (name := ".".join(path)) not in with_nans]
 
 
 def _floats(schema: pa.Schema) -> list[str]:

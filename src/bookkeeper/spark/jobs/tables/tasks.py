@@ -36,7 +36,7 @@ from .naming import Naming
 from .ordering import Place
 from .registry import connected
 from .rows import RowReader, read_staged, with_members, within, write_staged
-from .statistics import count_nans, statistics_of
+from .statistics import columns_with_nans, count_nans, footer_columns, statistics_of
 from .storage import Storage
 
 T = TypeVar("T")
@@ -155,14 +155,18 @@ class Writing:
 
     def __call__(self, unit: Sequence[Input]) -> list[DataFile]:
         written, writers = list[_FileWriter](), dict[tuple[Any, ...], _FileWriter]()
+        with_nans = dict[tuple[Any, ...], set[str]]()
         try:
             with ExitStack() as stack:
                 for partition, rows in self._partitioned(row_groups(self._rows(unit))):
-                    if partition not in writers:
-                        if len(writers) == MAX_OPEN_FILES:
+                    # A file's columns with statistics are fixed, so a column's first NaN needs another file.
+                    new = columns_with_nans(rows) - with_nans.setdefault(partition, set())
+                    if new or partition not in writers:
+                        if len(written) % MAX_OPEN_FILES == 0:
                             stack.close()
                             writers.clear()
-                        writers[partition] = _FileWriter(self, partition, stack)
+                        with_nans[partition] |= new
+                        writers[partition] = _FileWriter(self, partition, with_nans[partition], stack)
                         written.append(writers[partition])
                     writers[partition].write(rows)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
@@ -216,14 +220,15 @@ class Writing:
 class _FileWriter:
     """Writes one data file, which `stack` closes, and any index."""
 
-    def __init__(self, task: Writing, partition: tuple[Any, ...], stack: ExitStack) -> None:
+    def __init__(self, task: Writing, partition: tuple[Any, ...], with_nans: set[str], stack: ExitStack) -> None:
         self._storage, self._partition = task.reader.storage, partition
         self._path = f"{task.folder}/{new_name(task.version)}.parquet"
         self._nans, self._indexes = Counter[str](), task.indexes
         self._index = task.indexes.builder() if task.indexes else None
         self._indexed = [*(task.reader.names[name] for name in RECORD.names), _CARRIED]
         sink = stack.enter_context(self._storage.create(self._path))
-        self._writer = stack.enter_context(pq.ParquetWriter(sink, task.layout.schema, **_PARQUET))
+        options = {**_PARQUET, "write_statistics": footer_columns(task.layout.schema, with_nans)}
+        self._writer = stack.enter_context(pq.ParquetWriter(sink, task.layout.schema, **options))
 
     def write(self, rows: pa.Table) -> None:
         if self._index is not None:
