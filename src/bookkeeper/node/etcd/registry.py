@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from ...config import ServerConfiguration
-from ...errors import MetadataError, ServiceUnavailable
+from ...errors import CorruptMetadata, MetadataError, ServiceUnavailable
 from ...metadata.etcd import messages
 from ...metadata.etcd.connection import Connection
 from ...metadata.etcd.following import NAME_PREFIX
@@ -177,7 +177,7 @@ class Registry:
     async def search(self, hosts: Iterable[str]) -> View:
         """Ask these machines and those of the join file, and return a view of the latest generation."""
         views: list[View] = []
-        errors: list[str] = []
+        errors: list[MetadataError] = []
 
         async def read(host: str) -> None:
             try:
@@ -185,14 +185,18 @@ class Registry:
                 if len(views) == 1:
                     limit.reschedule(asyncio.get_running_loop().time() + STRAGGLER_SECONDS)
             except MetadataError as error:
-                errors.append(str(error))
+                errors.append(error)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit:
                 await asyncio.gather(*map(read, dict.fromkeys([*hosts, *self._join.hosts])))
         if views:
             return max(views, key=lambda view: view.generation)
-        causes = "; ".join(re.sub(r"; check .*| \(if this persists.*", "", each) for each in sorted(errors)[:5])
+        for error in errors:
+            if isinstance(error, CorruptMetadata):  # etcd works, so the remedies below would do harm
+                raise ServiceUnavailable(str(error)) from error
+        texts = sorted(map(str, errors))[:5]
+        causes = "; ".join(re.sub(r"; check .*| \(if this persists.*", "", each) for each in texts)
         raise ServiceUnavailable(
             f"no machine serves the cluster's etcd ({causes}): start the nodes, and check that the join file is "
             "current. If their addresses have changed, run `bookkeeper cluster move`. "
