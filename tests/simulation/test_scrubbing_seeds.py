@@ -7,8 +7,11 @@ from typing import Any
 
 import pytest
 
+from bookkeeper.autorecovery.catch_up import CatchUp
+from bookkeeper.autorecovery.repair import repair_with
 from bookkeeper.bookie.repair.repairer import Repairer
 from bookkeeper.bookie.storage.entry_log.format import HEADER_SIZE
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import NoSuchLedgerOnMetadataError
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol.messages import ReadRequest, Status
@@ -84,6 +87,35 @@ def test_reading_a_corrupt_entry_returns_an_error_and_triggers_its_repair() -> N
         await _cold(s, "b1")
         assert not await _corrupt(s, writer)
         await s.recover(await s.connect("r"), writer.id)
+
+    play(scenario, settings=OFF)
+
+
+@pytest.mark.parametrize("lacks_first", [False, True])
+def test_one_attempt_rewrites_a_corrupt_copy_of_an_open_ledger(monkeypatch, lacks_first):
+    monkeypatch.setattr(CatchUp, "run", lambda *_: asyncio.Event().wait())
+
+    async def scenario(s):
+        writer = await s.create(await s.connect("w"))
+        s.allow_unclosed(writer)
+        if lacks_first:
+            await power_off(s, "b1")
+            await s.append(writer)
+            await asyncio.sleep(30)
+            assert await s.cluster.start_bookie("b1")
+        while not s.tap.promises["b1"].has(writer.id, writer.last_add_confirmed):
+            await s.append(writer)
+            await asyncio.sleep(5)
+        await _cold(s, "b1")
+        _flip(s, "b1", 4 + 32 + 4 + 1)
+        bk, runtime = await s.connect("h"), s.cluster.client_runtime("h")
+
+        async def attempt():
+            repair = repair_with(runtime, ServerConfiguration(), s.cluster.driver("h"), bk)
+            assert await repair.fill_gaps(s.stored(writer), writer.last_add_confirmed, 0) == []
+            assert 1 + lacks_first == repair.stats.NUM_FULL_OR_PARTIAL_LEDGERS_REPLICATED
+
+        await s.on("h", attempt())
 
     play(scenario, settings=OFF)
 

@@ -90,10 +90,11 @@ class GapFinder:
                 return group[0]
         return None
 
-    async def is_damaged(self, bookie: BookieId, entry_id: int) -> bool:
-        """Whether a bookie lists an entry that it cannot return intact. Raises `BKError` if it is unreachable."""
-        listed = await self._list(bookie)
-        return listed is not None and entry_id in listed and bool(await self._unreadable(bookie, [entry_id]))
+    async def any_damaged(self, bookie: BookieId, entry_ids: Collection[int]) -> bool:
+        """Whether a bookie lists one of these entries, but has no intact copy. Raises `BKError` if unreachable."""
+        listed = await self._list(bookie) if entry_ids else None
+        held = [each for each in entry_ids if listed is not None and each in listed]
+        return bool(held and await self._unreadable(bookie, held))
 
     async def _unreadable(self, bookie: BookieId, entry_ids: list[int]) -> list[int]:
         found = []

@@ -165,13 +165,19 @@ class Repair:
 
         Returns the damage that remains; the mark may be removed only if there is none. Raises `MetadataError`.
         """
-        damages = await self.damages(record, last_confirmed, percentage)
+        found = await self.damages(record, last_confirmed, percentage)
+        left = await self._fill_all(record, last_confirmed, percentage, found)
+        if _doubtful(left) - _doubtful(found):  # a check ends at a gap, which may have hidden a damaged copy
+            left = await self._fill_all(record, last_confirmed, percentage, left)
+        return left
+
+    async def _fill_all(
+        self, record: LedgerMetadata, last_confirmed: int, percentage: int, damages: list[Damage]
+    ) -> list[Damage]:
         silent = {bookie for damage in damages for bookie in damage.silent}
         mark = await self._driver.underreplication.info(record.ledger_id)
         suspects = {bookie for damage in damages for bookie in damage.bookies}.union(mark.replicas if mark else ())
-        # A damaged copy is normally moved off its bookie. Under a writer it can only be rewritten.
-        growing = [damage for damage in damages if not damage.fragment.settled]
-        doubtful = {each.fragment.ensemble[index]: entry for each in growing for index, entry in each.failed_reads}
+        failed_reads = sorted(_doubtful(damages))
         finder = GapFinder(Replicas(self._context, record, digest_of(record)))
         unfilled: dict[Fragment, set[int]] = {}
         copied = 0
@@ -180,8 +186,9 @@ class Repair:
                 if silent and bookie not in suspects and await self.bookie_cache.is_java(bookie):
                     continue  # its entries must all be read, which can wait while the mark stays anyway
                 if bookie not in silent:
+                    doubtful = [entry_id for holder, entry_id in failed_reads if holder == bookie]
                     try:
-                        copied += await self._fill(record, fragment, index, finder, silent, doubtful.get(bookie))
+                        copied += await self._fill(record, fragment, index, finder, silent, doubtful)
                         continue
                     except BookKeeperError as error:
                         self._failed(fragment, error)
@@ -192,8 +199,9 @@ class Repair:
             damages = await self.damages(record, last_confirmed, percentage)
         for damage in damages:
             unfilled.setdefault(damage.fragment, set()).update(damage.bad)
+        reads = {damage.fragment: damage.failed_reads for damage in damages}
         return [
-            Damage(fragment, frozenset(bad), frozenset(silent.intersection(fragment.ensemble)))
+            Damage(fragment, frozenset(bad), frozenset(silent.intersection(fragment.ensemble)), reads.get(fragment, ()))
             for fragment, bad in sorted(unfilled.items(), key=lambda item: item[0].first)
         ]
 
@@ -204,16 +212,16 @@ class Repair:
         index: int,
         finder: GapFinder,
         silent: Collection[BookieId],
-        doubtful: int | None,
+        doubtful: Sequence[int],
     ) -> int:
         """Copy the entries of a fragment that one bookie lacks to it, and return how many there were.
 
-        If its copy of the entry `doubtful` is damaged, all its copies are read. That entry may also be merely missing,
+        If its copy of a `doubtful` entry is damaged, all its copies are read. That entry may also be merely missing,
         as the latest one is on every attempt while a writer skips the bookie.
         """
         bookie, copied = fragment.ensemble[index], 0
         is_java = await self.bookie_cache.is_java(bookie)
-        verify = is_java or (doubtful is not None and await finder.is_damaged(bookie, doubtful))
+        verify = is_java or await finder.any_damaged(bookie, doubtful)
         avoided = [bookie, *silent]
         if not record.closed and fragment.first == record.last_ensemble[0]:
             others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
@@ -442,6 +450,15 @@ class Repair:
             if bookie not in replicas.bookies(entry_id) and (await replicas.one(bookie, entry_id)).ok:
                 return bookie
         return None
+
+
+def _doubtful(damages: Sequence[Damage]) -> set[tuple[BookieId, int]]:
+    """Return the bookies and entries of the failed reads in fragments that can still grow.
+
+    A damaged copy is normally moved off its bookie. Under a writer it can only be rewritten.
+    """
+    growing = (damage for damage in damages if not damage.fragment.settled)
+    return {(each.fragment.ensemble[index], entry_id) for each in growing for index, entry_id in each.failed_reads}
 
 
 def _replica_size(record: LedgerMetadata, fragment: Fragment) -> int:
