@@ -8,7 +8,9 @@ Add more files to `input` while it runs. After Ctrl-C or a crash, the same comma
 """
 
 import argparse
+import os
 import signal
+import sys
 import threading
 from decimal import Decimal
 from pathlib import Path
@@ -63,6 +65,7 @@ def main() -> None:
     options = parser.parse_args()
 
     bookkeeper.sync.open_namespace(options.uri, create=True).close()
+    os.environ.setdefault("PYSPARK_PYTHON", sys.executable)  # the `python3` on PATH may lack the package
     settings = {"spark.sql.shuffle.partitions": 2, "spark.log.level": "ERROR", "spark.ui.showConsoleProgress": False}
     with SparkSession.builder.config(map=settings).getOrCreate() as spark:
         interrupted = threading.Event()

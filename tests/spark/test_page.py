@@ -107,11 +107,11 @@ def test_the_example_pipeline_exits_cleanly_on_ctrl_c(orders: Orders) -> None:
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(program, cwd=orders.directory, process_group=0, **pipes) as pipeline:
         try:
-            assert pipeline.stdout.readline() == "Lyon 9.50\n"
+            first = pipeline.stdout.readline()
         finally:
             os.killpg(pipeline.pid, signal.SIGINT)
         errors = pipeline.communicate()[1]
-    assert pipeline.returncode == 0, errors
+    assert (first, pipeline.returncode) == ("Lyon 9.50\n", 0), errors
     assert errors.endswith('Setting Spark log level to "ERROR".\n'), "only the JVM's start may print"
 
 
