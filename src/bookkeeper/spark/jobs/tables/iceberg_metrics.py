@@ -24,7 +24,7 @@ def metrics(statistics: Statistics | None, plan: Mapping[int, StatisticsCollecto
         if column.field_id is None or column.field_id not in plan:
             continue
         mode, values = plan[column.field_id].mode, list[Any]([column.size])
-        if mode.type != MetricModeTypes.NONE and column.nulls is not None:
+        if mode.type != MetricModeTypes.NONE and (column.nulls is not None or column.nans):
             values += statistics.rows, column.nulls, column.nans
             if mode.type != MetricModeTypes.COUNTS and column.bounds is not None:
                 values += _encoded(column.kind, *column.bounds, mode.length)
