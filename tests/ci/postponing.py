@@ -6,7 +6,7 @@ STAGES = ("standard", "interop")
 LEAST_SECONDS = 4
 """Only files that add this much to their stage are recorded, and so may be postponed."""
 
-MOST = 0.5
+MOST = 0.45
 """The largest share of a stage that is postponed."""
 
 

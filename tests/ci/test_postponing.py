@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from . import __main__ as ci
-from .postponing import STAGES, postpone, record_files, recorded_files
+from .postponing import MOST, STAGES, postpone, record_files, recorded_files
 from .shards import ALWAYS, DURATIONS, Durations
 
 RECORDED = Durations(json.loads(DURATIONS.read_text()))
@@ -17,8 +17,8 @@ RECORDED = Durations(json.loads(DURATIONS.read_text()))
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("keeps_state", [True, False])
 def test_every_file_has_its_turn(tmp_path, stage, keeps_state):
-    runs = [postpone(RECORDED, stage, 0.3, tmp_path / str(keeps_state or day), day) for day in range(3)]
-    assert all(sum(each.values()) >= 0.3 * RECORDED[stage] for each in runs)
+    runs = [postpone(RECORDED, stage, 1, tmp_path / str(keeps_state or day), day) for day in range(3)]
+    assert all(sum(each.values()) >= MOST * RECORDED[stage] for each in runs)
     assert not set.intersection(*map(set, runs))
 
 
