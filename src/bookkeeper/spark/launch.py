@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -110,6 +110,18 @@ def spark_session(
             yield spark
         finally:
             spark.stop()
+            _forget(settings or {})
+
+
+def _forget(settings: Mapping[str, str]) -> None:
+    """A JVM keeps the settings of the session that started it, and would apply them to this process's next one."""
+    from py4j.protocol import Py4JError
+    from pyspark import SparkContext
+
+    if (jvm := SparkContext._jvm) is not None:
+        with suppress(Py4JError, OSError):  # the JVM has ended
+            for key in settings:
+                jvm.System.clearProperty(key)
 
 
 def _defaults(master: str | None, logging: Path) -> dict[str, str]:
