@@ -17,7 +17,9 @@ from ..compaction.compactor import Compacted
 from ..dlsn import DLSN, position_text
 from ..names.windows import NEWEST
 from ..namespace import Namespace
+from ..reading.queries import count_records
 from ..reading.segment_list import after
+from ..reading.starts import EARLIEST
 from ..retention.truncation import Retained
 from ..stream import Stream
 from ..topics.topic_admin import topic_not_found
@@ -77,7 +79,10 @@ class StreamManager:
             where = "the beginning" if (position := known.pop(delete)) is None else position_text(position)
             text = "subscriber %s was at %s; retention no longer keeps its unread records of %s"
             log.warning(text, delete, where, self._name)
-        return known, {who: await self._namespace.lag(self._name, who) for who in known if lag}
+        if not (lag and known):
+            return known, {}
+        history = (await self._namespace._for_query(self._name, recover=True)).history
+        return known, {who: await count_records(history, start or EARLIEST, None) for who, start in known.items()}
 
 
 async def topic_subscribers(namespace: Namespace, name: str, *, delete: str | None = None) -> dict[str, list[int]]:
