@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import bookkeeper.sync
+from bookkeeper.processes.spark_cluster import LocalSpark
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -69,6 +71,13 @@ def test_jobs_run_on_a_cluster_of_one_command_which_leaves_nothing(tmp_path: Pat
     wait_until(lambda: not listens(master), "Spark's master has ended")
     logs = [tmp_path / "spark" / f"{name}.log" for name in ("master", "worker1", "worker2")]
     assert all(log.exists() for log in logs)
+
+
+async def test_a_master_that_is_still_starting_is_asked_again(tmp_path, monkeypatch):
+    pages = [b"Spark is starting up.", b'{"aliveworkers": 0}']
+    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: io.BytesIO(pages.pop(0)))
+    await LocalSpark(tmp_path, 1)._until_alive(0)
+    assert not pages
 
 
 def test_what_is_missing_is_said_before_anything_is_started(tmp_path: Path) -> None:

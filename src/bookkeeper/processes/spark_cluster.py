@@ -98,7 +98,8 @@ class LocalSpark:
 
     def _alive(self) -> int:
         """Return the Spark master's count of live workers, or -1 if it does not respond yet."""
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"{self.page}/json/", timeout=5) as answer:
+        not_ready = OSError, ValueError  # a master that is still starting responds with a page that is not JSON
+        with contextlib.suppress(*not_ready), urllib.request.urlopen(f"{self.page}/json/", timeout=5) as answer:
             return int(json.load(answer)["aliveworkers"])
         return -1
 
