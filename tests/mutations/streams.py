@@ -65,7 +65,7 @@ def the_marker_is_written_after_the_segments(monkeypatch: pytest.MonkeyPatch) ->
         if done is not None and done.streams and vars(self).pop("noted", None) is not None:
             marker, version = await self.load(order.key.sink)
             if marker is None or marker.epoch < order.key.epoch:
-                note = self._marker(order, None, done.streams, 0)
+                note = await self._marker(order, None, done.streams, 0)
                 assert note is not None
                 path = sink_path(self._namespace, order.key.sink)
                 await self._tree.write(path, encode_marker(note), version if version is not None else -1)
