@@ -1,5 +1,6 @@
 """Statistics never make a reader skip or delete the wrong rows."""
 
+import itertools
 import math
 import operator
 import random
@@ -88,6 +89,7 @@ def test_spark_deletes_only_the_rows_that_match(pipeline, sql, monkeypatch):
 
 NAN_FILTERS = {
     "ratio > 9": [1],
+    "ratio >= 0.5": [0, 1, 3],
     "ratio != 0.5": [1],
     "ratio = 'NaN'": [1],
     "ratio < 9": [0, 3],
@@ -97,10 +99,19 @@ NAN_FILTERS = {
 }
 
 
-def write_nans(pipeline):
-    pairs = (0.5, 1.5), (math.nan, 1.5), (None, None), (0.5, math.nan)
-    pipeline.send_values(*({"ratio": ratio, "box": {"size": size}, "tags": [1.5]} for ratio, size in pairs))
-    pipeline.run(portable_names=True)
+def write_nans(pipeline, files=(4,)):
+    """Write four rows. `files` has the number of rows in each file."""
+    pairs = iter([(0.5, 1.5), (math.nan, 1.5), (None, None), (0.5, math.nan)])
+    for count in files:
+        some = itertools.islice(pairs, count)
+        pipeline.send_values(*({"ratio": ratio, "box": {"size": size}, "tags": [1.5]} for ratio, size in some))
+        pipeline.run(portable_names=True)
+
+
+def test_iceberg_does_not_skip_a_file_that_has_only_nan(iceberg):
+    write_nans(iceberg, (1, 1, 2))
+    [task] = StaticTable.from_metadata(str(iceberg.table)).scan("ratio > 9.0").plan_files()
+    assert task.file.record_count == 1
 
 
 @pytest.mark.parametrize("size", [1, 4])
@@ -122,8 +133,9 @@ def test_no_row_group_has_bounds_that_leave_out_a_nan(pipeline, monkeypatch, siz
 
 
 @pytest.mark.long
-def test_sparks_filters_find_nan(pipeline, sql):
-    write_nans(pipeline)
+@pytest.mark.parametrize("files", [(4,), (1, 2, 1), (1, 1, 1, 1)], ids=["together", "beside-null", "alone"])
+def test_sparks_filters_find_nan(pipeline, sql, files):
+    write_nans(pipeline, files)
     for condition, expected in NAN_FILTERS.items():
         found = sql(f"select _offset from {sql.name(pipeline.table)} where {condition} order by 1")
         assert found["_offset"].to_pylist() == expected, condition

@@ -25,7 +25,8 @@ def metrics(statistics: Statistics | None, plan: Mapping[int, StatisticsCollecto
             continue
         mode, values = plan[column.field_id].mode, list[Any]([column.size])
         if mode.type != MetricModeTypes.NONE and (column.nulls is not None or column.nans):
-            values += statistics.rows, column.nulls, column.nans
+            # If the counts show that all values are NaN, Iceberg skips the file for `weight > 9`, which NaN satisfies.
+            values += None if column.nans == statistics.rows else statistics.rows, column.nulls, column.nans
             if mode.type != MetricModeTypes.COUNTS and column.bounds is not None:
                 values += _encoded(column.kind, *column.bounds, mode.length)
         for name, value in zip(_MAPS, values, strict=False):
