@@ -43,7 +43,7 @@ def process(batch: list[Message], consumer: Consumer, producer: Producer, crash:
 
 def main(profile: Path, name: str, crash: bool) -> None:
     settings = json.loads(profile.read_text())
-    producer = Producer(settings | {"transactional.id": name})
+    producer = Producer(settings | {"transactional.id": name, "connections.max.idle.ms": 10_000})
     producer.init_transactions()  # fences the previous run, and aborts its open transaction
 
     stopping = threading.Event()

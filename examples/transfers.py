@@ -24,7 +24,8 @@ def check(error, _message) -> None:
 
 
 def main(servers: str, count: int) -> None:
-    producer = Producer({"bootstrap.servers": servers, "transactional.id": "transfers"})
+    failover = {"connections.max.idle.ms": 10_000}  # see "Transactions" in docs/reference/topics.md
+    producer = Producer({"bootstrap.servers": servers, "transactional.id": "transfers"} | failover)
     producer.list_topics(TOPIC)  # creates it
     producer.init_transactions()  # aborts what a killed run has left open
 

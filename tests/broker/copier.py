@@ -21,7 +21,8 @@ def copy(servers, source, target):
         report("frees", partitions)
 
     settings, batch = {"bootstrap.servers": servers, "log_level": 0}, []
-    producer = ck.Producer(settings | {"transactional.id": "librdkafka"})
+    # librdkafka waits for a group coordinator that has left the cluster until another connection closes.
+    producer = ck.Producer(settings | {"transactional.id": "librdkafka", "connections.max.idle.ms": 10_000})
     producer.init_transactions()
     settings |= {"group.id": "g", "group.protocol": "consumer", "auto.offset.reset": "earliest"}
     with closing(ck.Consumer(settings | {"enable.auto.commit": False})) as consumer:

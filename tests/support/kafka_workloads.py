@@ -120,7 +120,9 @@ class Copier:
         self.committed = [0] * PARTITIONS
 
     def _resume(self):
-        self._producer, self._records = Producer(self._settings | {"transactional.id": "x-copier"}), []
+        # librdkafka waits for a group coordinator that has left the cluster until another connection closes.
+        own = {"transactional.id": "x-copier", "connections.max.idle.ms": 10_000}
+        self._producer, self._records = Producer(self._settings | own), []
         self._producer.init_transactions(PATIENCE)
         stored = committed_offsets(self._consumer)
         assert all(map(int.__ge__, stored, self.committed)), f"rewound from {self.committed} to {stored}"
