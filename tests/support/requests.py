@@ -119,6 +119,7 @@ def etcd_requests():
         "end a session": (etcd.REVOKE, {"id": 7}),
         "add": (etcd.MEMBER_ADD, {}),
         "promote": (etcd.MEMBER_PROMOTE, {"id": 7}),
+        "update": (etcd.MEMBER_UPDATE, {"id": 7}),
         "remove": (etcd.MEMBER_REMOVE, {"id": 7}),
         "move": (etcd.MOVE_LEADER, {"id": 7}),
         "compact": (etcd.COMPACT, {"revision": 1}),
