@@ -365,6 +365,17 @@ async def test_decisions_work_without_bookies_and_ask_for_a_backup(site):
 
 
 @simulated
+async def test_a_new_password_asks_for_a_backup(site):
+    driver, users = site.cluster.driver("w"), site.ns.users
+    seen = [await driver.tree.get(path := await request_path(driver))]
+    for change in users.set_password("a", b"first"), users.set_password("a", b"second"), users.delete("a"):
+        await change
+        seen.append(await driver.tree.get(path))
+    assert seen[0] != seen[1] != seen[2] == seen[3]
+    assert not site.ns.context.decisions.missed
+
+
+@simulated
 async def test_a_segment_whose_replicas_have_all_moved_is_found(site):
     await site.ns.set_policy(StreamPolicy(replication=Replication(2, 2, 2)))
     await site.write("a", "xy")

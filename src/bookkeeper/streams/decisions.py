@@ -49,7 +49,7 @@ class DecisionReceipts:
     async def store(self, decision: Decision) -> str | None:
         """Store the receipt of a committed change, before it is acknowledged. Return the receipt's name, if any."""
         if (receipt := await self._begin(replace(decision, committed=True))) is None:
-            await self._request_backup()
+            await self._miss()
             return None
         await receipt.close()
         return receipt.name
@@ -69,7 +69,7 @@ class DecisionReceipts:
                     await self._complete(receipt, refused or outcome)
                 raise
             if receipt is None or not await self._complete(receipt, outcome):
-                await self._request_backup()
+                await self._miss()
         finally:
             if receipt is not None:
                 await receipt.close()
@@ -111,8 +111,12 @@ class DecisionReceipts:
         )
         return None
 
-    async def _request_backup(self) -> None:
+    async def _miss(self) -> None:
         self.missed += 1
+        await self.request_backup()
+
+    async def request_backup(self) -> None:
+        """Ask for a backup at once, after a change that a restore could not repeat."""
         try:
             if self.enabled:
                 await request_backup(self._context.driver.unwrapped, self._context.runtime.wall_ms())

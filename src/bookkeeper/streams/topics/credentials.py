@@ -105,8 +105,19 @@ class Credentials(AccessList[ByUser]):
 
         Raises `TopicLimitError` and `StreamConflictError`.
         """
+        has_new = False
+
+        async def compared(old: ByUser) -> ByUser:
+            nonlocal has_new
+            new = await change(old)
+            has_new |= not new.items() <= old.items()
+            return new
+
         async with self._updating:
-            return await super().update(change, guard)
+            stored = await super().update(compared, guard)
+        if has_new:  # receipts hold no secrets, so only a backup can restore it
+            await self._namespace.context.decisions.request_backup()
+        return stored
 
     def _parse(self, data: bytes) -> ByUser:
         credentials = {}
