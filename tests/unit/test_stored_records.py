@@ -61,7 +61,7 @@ def namespace(driver):
     runtime = SimpleNamespace(now=lambda: 0.0, wall_ms=lambda: 0, uuid=lambda: "u")
     store = SimpleNamespace(tree=driver.tree, cluster_directory=lambda: cluster_directory(driver))
     client = SimpleNamespace(context=SimpleNamespace(driver=store))
-    decisions = SimpleNamespace(around=lambda *_: nullcontext())
+    decisions = SimpleNamespace(around=lambda *_: nullcontext(), request_backup=lambda: asyncio.sleep(0))
     context = SimpleNamespace(tree=driver.tree, runtime=runtime, client=client, decisions=decisions)
     return SimpleNamespace(path="/ns", context=context)
 
