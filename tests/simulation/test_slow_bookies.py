@@ -9,9 +9,11 @@ from contextlib import aclosing
 
 import pytest
 
+from bookkeeper.bookie.server.reads import ReadPath
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
+from bookkeeper.protocol.messages import GetListOfEntriesRequest
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.types import WriteFlag
 
@@ -279,8 +281,16 @@ def test_autorecovery_does_not_fence_a_writer_that_skips_a_slow_bookie():
     play(scenario, 4, delayEnsembleChange=True)
 
 
-def test_repair_does_not_read_the_whole_ledger_from_a_skipped_bookie(monkeypatch):
-    reads, each = [], Replicas.each
+@pytest.mark.parametrize("lost_lists", [0, 2, 1000])
+def test_repair_reads_a_skipped_bookies_whole_ledger_only_if_no_list_arrives(monkeypatch, lost_lists):
+    reads, each, try_start, losses = [], Replicas.each, ReadPath._try_start, {}
+
+    def hanging_up(self, connection, call):
+        if isinstance(call.request, GetListOfEntriesRequest) and losses.get(self._storage):
+            losses[self._storage] -= 1
+            connection.abort()
+            return True
+        return try_start(self, connection, call)
 
     def counted(self, bookie, entry_ids):
         reads.extend([bookie] * len(entry_ids))
@@ -290,10 +300,13 @@ def test_repair_does_not_read_the_whole_ledger_from_a_skipped_bookie(monkeypatch
         load = await skipping(s)
         slow, skipped = load.members[0], load.writer.last_add_confirmed - 1
         assert not s.tap.promises[slow].has(load.writer.id, skipped)
+        losses[s.cluster.bookies[slow].storage] = lost_lists
+        monkeypatch.setattr(ReadPath, "_try_start", hanging_up)
         monkeypatch.setattr(Replicas, "each", counted)
         await Healer(s, "healer").start()
         await s.until(lambda: s.tap.promises[slow].has(load.writer.id, skipped))
-        assert 0 < reads.count(s.cluster.bookie_id(slow)) < skipped / 10
+        count = reads.count(s.cluster.bookie_id(slow))
+        assert count > skipped if lost_lists > 2 else 0 < count < skipped / 10
 
     play(scenario)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from itertools import islice
 
@@ -27,6 +27,8 @@ WINDOW = 4096
 """Entries that are compared in one loop iteration."""
 
 LIST_SECONDS = 60.0
+LIST_ATTEMPTS = 3
+"""Connections to a congested bookie often fail, and without its list that bookie must send its whole ledger."""
 
 
 class GapFinder:
@@ -38,12 +40,16 @@ class GapFinder:
 
     async def _list(self, bookie: BookieId) -> Availability | None:
         if bookie not in self._lists:
-            try:
-                async with asyncio.timeout(LIST_SECONDS):
-                    self._lists[bookie] = await self._replicas.listed(bookie)
-            except TimeoutError:
-                self._lists[bookie] = None
+            self._lists[bookie] = await self._request_list(bookie)
         return self._lists[bookie]
+
+    async def _request_list(self, bookie: BookieId) -> Availability | None:
+        with suppress(TimeoutError):
+            for _ in range(LIST_ATTEMPTS):
+                async with asyncio.timeout(LIST_SECONDS):
+                    if (listed := await self._replicas.listed(bookie)) is not None:
+                        return listed
+        return None
 
     async def with_tail(
         self, fragment: Fragment, peers: Collection[BookieId], outsiders: Collection[BookieId]
