@@ -14,6 +14,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any
 
 import pytest
@@ -47,6 +48,8 @@ class Ledger:
     """Entries below are acknowledged."""
     end: int | None = None
     """Entries of the closed ledger."""
+    java_recovers: bool = False
+    """Java's client has begun a recovery before the end was known."""
 
 
 class History:
@@ -186,6 +189,7 @@ class History:
             self.tell(f"{client.name} did not get {ledger.id}: {error}")
 
     async def verify(self, client: Client, ledger: Ledger) -> None:
+        ledger.java_recovers |= ledger.end is None and client.name.startswith("java")
         reader = await client.open(ledger.id, password="h", digest=ledger.digest)
         state = await reader.state()
         assert state.closed
@@ -195,7 +199,11 @@ class History:
             ledger.end = found
             self.tally["recoveries"] += 1
         assert found == ledger.end, self.report(f"{client.name} finds {found} entries in {ledger.id}, not {ledger.end}")
-        assert state.length == sum(ledger.sizes[:found]), self.report(f"length {state.length} of {ledger.id}")
+        lengths = {sum(ledger.sizes[:found])}
+        if ledger.java_recovers and max(state.ensembles) == found:
+            # With an empty last fragment, Java stores the length of any fencing response (spec client §10.4).
+            lengths.update(accumulate(ledger.sizes, initial=0))
+        assert state.length in lengths, self.report(f"length {state.length} of {ledger.id}")
         if found:
             assert await reader.read() == expected(ledger.sizes[:found]), self.report(f"{client.name} read {ledger.id}")
         self.tally["reads"] += 1
