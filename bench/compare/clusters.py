@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import bookkeeper
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.walking import gather_bounded
 from tests.support.waiting import wait_until
 
@@ -78,6 +79,16 @@ def compare_clusters(run: Run, row: str, clusters: list[Cluster], measure: Calla
     run.compare(row, {cluster.system.name: partial(measure, cluster) for cluster in clusters})
 
 
+def collection_seconds(ledgers: int) -> float:
+    """Return how long a bookie may take to collect this many deleted ledgers.
+
+    It reads each ledger's metadata twice at a limited rate, and waits two session timeouts in between. A pass that
+    began during the deletions misses some, so that wait can occur twice. The rest is a margin for a busy host.
+    """
+    config = ServerConfiguration.from_mapping(SETTINGS)
+    return 2 * ledgers / config.gcMetadataOpRateLimit + 4 * config.zkTimeout / 1000 + 120
+
+
 @contextmanager
 def _discarding(cluster: Cluster) -> Iterator[Cluster]:
     async def ledgers(keep: set[int] | None = None) -> set[int]:
@@ -89,8 +100,8 @@ def _discarding(cluster: Cluster) -> Iterator[Cluster]:
 
     before, most = asyncio.run(ledgers()), cluster.log_bytes() + 2 * LOG_BYTES * len(cluster.bookies)
     yield cluster
-    asyncio.run(ledgers(keep=before))
-    wait_until(lambda: cluster.log_bytes() <= most, f"{cluster.system.name} collects the deleted ledgers", 180)
+    limit = collection_seconds(len(asyncio.run(ledgers(keep=before)) - before))
+    wait_until(lambda: cluster.log_bytes() <= most, f"{cluster.system.name} collects the deleted ledgers", limit)
 
 
 def _lead_in(run: Run) -> float:
