@@ -26,6 +26,15 @@ def cpu_seconds(*pids: int) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the id that clock_getcpuclockid returns
 
 
+def host_seconds() -> Figures:
+    """Return how long the cores have been idle, have waited for I/O, and were taken by the hypervisor, since the boot.
+
+    Stolen time delays every process, although the CPU time of none grows.
+    """
+    ticks = Path("/proc/stat").read_text().split()
+    return {name: int(ticks[index]) / HZ for name, index in {"idle s": 4, "I/O wait s": 5, "stolen s": 8}.items()}
+
+
 def proc_value(pid: int, file: str, name: str) -> int:
     return int(Path(f"/proc/{pid}/{file}").read_text().partition(f"{name}:")[2].split()[0])
 

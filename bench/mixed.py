@@ -136,14 +136,6 @@ def _record_processes(run: Run, minute: float, pids: Mapping[str, int]) -> None:
         run.record(f"Minute {minute:g}, {unit}", {f"{name} {unit}": read(pid) for name, pid in pids.items()})
 
 
-def _record_host(run: Run, minute: float) -> None:
-    """Time that the hypervisor steals delays every process, although the CPU time of none grows."""
-    ticks = Path("/proc/stat").read_text().split()
-    fields = {"idle s": 4, "I/O wait s": 5, "stolen s": 8}
-    figures = {name: int(ticks[index]) / os.sysconf("SC_CLK_TCK") for name, index in fields.items()}
-    run.record(f"Minute {minute:g}, the host since its start", figures)
-
-
 def _keep_logs(root: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     for path in (*root.glob("*.log"), *root.glob("*.samples")):
@@ -167,7 +159,7 @@ def mixed(run: Run) -> None:
         time.sleep(max(0.0, began + (number + 1) * seconds - time.time()))
         applications.check()
         _record_processes(run, (number + 1) * seconds / 60, pids)
-        _record_host(run, (number + 1) * seconds / 60)
+        run.record(f"Minute {(number + 1) * seconds / 60:g}, the host since its start", meter.host_seconds())
     run.results.notes.append(f"Both groups and the table got each of {applications.finish():,} records once.")
     doctor = nodes.command("doctor", "--conf", "native.profile", check=False)
     (root / "doctor.log").write_text(doctor.stdout)

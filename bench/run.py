@@ -23,6 +23,9 @@ from .servers import OURS, System
 T = TypeVar("T")
 Part = Callable[["Run"], None]
 
+STOLEN_SHARE = 0.01
+"""The report names a part during which the hypervisor took more than this share of the cores' time, and over 1 s."""
+
 
 class Run:
     def __init__(self, options: argparse.Namespace, results: Results, save: Callable[[], object]) -> None:
@@ -94,7 +97,7 @@ class Run:
 
     def _attempt(self, name: str, part: Part) -> bool:
         log(name)
-        began = time.monotonic()
+        began, stolen = time.monotonic(), meter.host_seconds()["stolen s"]
         self.results.failures.pop(name, None)
         try:
             with self._held:
@@ -104,7 +107,10 @@ class Run:
             self.results.failures[name] = f"{type(error).__name__}: {error}"[:500]
             self._shared.clear()
             self._shared_held.close()
-        self.results.durations[name] = round(time.monotonic() - began, 1)
+        seconds, stolen = time.monotonic() - began, meter.host_seconds()["stolen s"] - stolen
+        self.results.durations[name] = round(seconds, 1)
+        if stolen > max(1.0, STOLEN_SHARE * seconds * (os.cpu_count() or 1)):
+            self.results.notes.append(f"The hypervisor took {stolen:.1f} s of the cores' time during: {name}")
         return name not in self.results.failures
 
 

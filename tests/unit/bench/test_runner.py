@@ -91,6 +91,16 @@ def test_a_failed_part_is_reported_and_the_next_gets_new_servers(parts, main, tm
     assert "**b failed:** RuntimeError: no bookies" in (tmp_path / "fake.md").read_text()
 
 
+def test_the_report_names_a_part_with_stolen_time(parts, main, tmp_path, monkeypatch):
+    host = {"stolen s": 7.0}
+    monkeypatch.setattr(meter, "host_seconds", host.copy)
+    parts |= {"disturbed": lambda _: host.update({"stolen s": 1007.0}), "quiet": lambda _: None}
+    assert main() == 0
+    assert re.findall(r"hypervisor took (\S+) s .*: (.*)", (tmp_path / "fake.md").read_text()) == [
+        ("1000.0", "disturbed")
+    ]
+
+
 @pytest.mark.parametrize(("words", "error"), [("--only x", "matches none of: adds"), ("--pairs 0", "at least 1")])
 def test_bad_options_are_refused(parts, main, capsys, words, error):
     parts["adds"] = None
