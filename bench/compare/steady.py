@@ -7,11 +7,12 @@ starts a ledger every hour. Only the entry logs are on the small disk, which is 
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
@@ -26,7 +27,7 @@ from bookkeeper.types import DigestType
 from tests.support.bookie import PASSWORD, RawClient, add, entry, read
 
 from ..results import Figures
-from ..run import Run
+from ..run import Run, log
 from ..servers import OURS, Bookie, Store, System, connected, java
 
 REAL_DISK, DISK = 10**12, 128 << 20
@@ -72,6 +73,22 @@ def _tmpfs(path: Path, size: int) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
+async def _count_unreadable(bookie: Bookie, client: RawClient, stored: Mapping[int, list[int]]) -> int:
+    """Read every acknowledged entry of the live ledgers. A bad response is an error if the bookie is ours."""
+    bad = {}
+    for key in ((ledger_id, entry_id) for ledger_id, entry_ids in stored.items() for entry_id in entry_ids):
+        if (response := await client.v2(read(*key))).entry != entry(*key, PAYLOAD):
+            bad[key] = "other bytes" if response.status == Status.EOK else response.status.name
+    if bad:
+        assert bookie.process is not None
+        errors = [line for line in bookie.process.output().splitlines() if re.search("ERROR|Exception", line)]
+        message = "\n".join([f"{bookie.system.name} does not return the acknowledged entries {bad}", *errors[-10:]])
+        if not bookie.system.java:
+            raise RuntimeError(message)
+        log(message)
+    return len(bad)
+
+
 async def _write(bookie: Bookie, hours: int, disks_per_day: float, long_topics: int) -> Figures:
     per_step = disks_per_day * DISK / 24 / STEPS_PER_HOUR / TOPICS / RECORD_BYTES
     stored: dict[int, list[int]] = {}
@@ -108,15 +125,14 @@ async def _write(bookie: Bookie, hours: int, disks_per_day: float, long_topics: 
             most_live = max(most_live, sum(map(len, stored.values())) * RECORD_BYTES)
             most_used = max(most_used, shutil.disk_usage(bookie.directory / "ledgers").used)
         seconds = (time.monotonic() - began) * SPEEDUP
-        for key in ((ledger_id, entry_id) for ledger_id, entry_ids in stored.items() for entry_id in entry_ids):
-            if (await client.v2(read(*key))).entry != entry(*key, PAYLOAD):
-                raise RuntimeError(f"entry {key} is wrong or missing")
+        unreadable = await _count_unreadable(bookie, client, stored)
     return {
         "accepted per TB, MB/s": accepted * RECORD_BYTES / DISK * REAL_DISK / 1e6 / seconds,
         "refused %": 100 * (1 - accepted / sent),
         "log bytes per byte": sum(logs.values()) / (accepted * RECORD_BYTES),
         "most live %": 100 * most_live / DISK,
         "most used %": 100 * most_used / DISK,
+        "unreadable entries": unreadable,
     }
 
 
