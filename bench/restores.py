@@ -29,6 +29,8 @@ AGED = "Rolling them forward beside 20,000 old segments, against none"
 async def _abandon_segments(uri: str, backup: Path, names: list[str], old: int) -> None:
     async with bookkeeper.connect(uri) as bk, bookkeeper.open_namespace("/streams", client=bk, create=True) as ns:
         await gather_bounded(ns.create, [*names, "old"], STREAMS_AT_ONCE)
+        async with await ns.open_writer("old") as first:  # without its oldest ledger, a stream counts as truncated
+            await first.append(bytes(100))
         await add_segments(ns, "old", old)
         await Admin(bk).backup(backup)
 
@@ -44,7 +46,7 @@ async def _abandon_segments(uri: str, backup: Path, names: list[str], old: int) 
         await gather_bounded(write, names, STREAMS_AT_ONCE)
 
 
-async def _time(uri: str, names: list[str], rolls: bool) -> Figures:
+async def _time(uri: str, names: list[str], old: int, rolls: bool) -> Figures:
     async with connect_admin(uri) as admin:
         wall, cpu = time.perf_counter(), time.process_time()
         async with bookkeeper.open_namespace("/streams", client=admin.client) as ns:  # which rolls forward
@@ -52,6 +54,7 @@ async def _time(uri: str, names: list[str], rolls: bool) -> Figures:
             figures = {"ms": (time.perf_counter() - wall) * 1000, "total CPU ms": (time.process_time() - cpu) * 1000}
             for info in await gather_bounded(ns.info, names[::10], STREAMS_AT_ONCE):
                 assert [each.records for each in info.segments] == [10]
+            assert len((await ns.info("old")).segments) == 1 + old
         return figures
 
 
@@ -60,7 +63,7 @@ def once(directory: Path, segments: int, old: int, rolls: bool) -> Figures:
     with EmbeddedCluster(3) as cluster:
         asyncio.run(_abandon_segments(uri := cluster.uri, backup, names, old))
         restart(cluster, backup if rolls else None)
-        return asyncio.run(_time(uri, names, rolls))
+        return asyncio.run(_time(uri, names, old, rolls))
 
 
 def measure(run: Run) -> None:
