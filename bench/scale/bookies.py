@@ -11,6 +11,7 @@ from itertools import product
 from pathlib import Path
 from typing import TypeVar
 
+from bookkeeper.bookie.repair import unnoticed
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED, java_class
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
@@ -146,6 +147,14 @@ async def delete_ledgers(uri: str, ids: Sequence[int]) -> None:
             await asyncio.gather(*map(driver.ledgers.remove, ids[start : start + 500]))
 
 
+def _gap_check(bookie: Bookie, shape: Shape) -> Figures:
+    """Our bookie compares its index with the metadata after each start. That must not count for a later operation."""
+    bookie.stop()
+    bookie.start()
+    cost, _ = measure(bookie, partial(time.sleep, unnoticed.POLL_SECONDS + 1), settle=True)
+    return cost.figures(shape.entries, "µs")
+
+
 def _collection(bookie: Bookie, shape: Shape) -> Iterator[tuple[str, Figures]]:
     """Every other ledger is deleted, which leaves all logs half live; then the rest."""
     ids = range(FIRST, FIRST + shape.ledgers)
@@ -170,6 +179,8 @@ def _operations(bookie: Bookie, shape: Shape, seconds: float) -> Iterator[tuple[
     cost, _ = measure(bookie, lambda: [http(bookie.http_port, "/metrics") for _ in range(SCRAPES)])
     yield "Metrics scrape", cost.figures(SCRAPES, "ms")
     yield from _reads(bookie, shape, seconds)
+    if not bookie.system.java:
+        yield "Check for gaps after a start, per entry", _gap_check(bookie, shape)
     yield from _collection(bookie, shape)
 
 
