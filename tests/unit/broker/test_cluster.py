@@ -89,6 +89,20 @@ async def test_a_deposed_broker_acknowledges_nothing_and_resets_no_consumer(k, f
     assert await k.values() == [b"a", b"b", b"c"]
 
 
+@pytest.mark.parametrize("api", ["OffsetForLeaderEpoch", "ListOffsets", "DeleteRecords"])
+@simulated(brokers=2)
+async def test_a_broker_without_its_registration_refuses_without_waiting_for_the_store(k, api):
+    await k.create(), await k.send(b"a")
+    old = await k.leader()
+    first = await k.client.new_connection(k.brokers.address(old))
+    k.sim.cut(old, STORE)
+    await first.closed.wait()
+    connection = await k.client.new_connection(k.brokers.address(old))
+    async with asyncio.timeout(0.2):  # simulated time
+        response = await connection.send(api, topics=[{"topic": "t", "name": "t", "partitions": [{}]}])
+    assert response["topics"][0]["partitions"][0]["error_code"] == Code.NOT_LEADER_OR_FOLLOWER
+
+
 @simulated(brokers=2)
 async def test_a_broker_that_receives_nothing_sends_its_clients_away(k):
     await k.create()

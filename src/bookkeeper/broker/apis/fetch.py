@@ -409,9 +409,12 @@ class ConsumerApis:
         refreshed = False
 
         async def find(name: str, index: int, epoch: int) -> Partition:
-            """Return a partition that this broker leads, refreshing the cluster metadata once before failing."""
+            """Return a partition that this broker leads, refreshing the cluster metadata once before failing.
+
+            A broker without its registration fails at once, because its store may not respond (spec broker §6.1).
+            """
             nonlocal refreshed
-            if not refreshed:
+            if not refreshed and self._shared.cluster.active:
                 with suppress(KafkaError):
                     return self._partitions.get(name, index, epoch)
                 await self._shared.cluster.refresh()
