@@ -18,7 +18,7 @@ from tests.broker import java
 from tests.broker.kills import COMMAND, Program
 from tests.chaos.diagnosis import expect_diagnosis
 from tests.chaos.etcd import EtcdEnsemble
-from tests.chaos.process import Process, until
+from tests.chaos.process import Process, Stuck, until
 from tests.chaos.proxy import Proxy
 from tests.ci.jobs import with_descendants
 
@@ -212,7 +212,11 @@ class Campaign:
 
         await self.catch_up()
         log = await self._compare(KEPT)
-        await until(lambda: all(sum(each.positions) == len(log) for each in self.clients), "the consumers to finish")
+        ends = [sum(partition == index for partition, _ in log) for index in range(PARTITIONS)]
+        for client in self.clients:
+            with contextlib.suppress(Stuck):
+                await until(lambda each=client: each.positions == ends, "a consumer to finish")
+            assert client.positions == ends, f"{client.name} is at {client.positions} of {ends}: {client.last_output()}"
         assert not [found[0] for each in self.clients if (found := CAUSED_BY_BROKER.search(each.log.read_text()))]
         assert not [node.log for node in self.nodes if "Traceback" in node.output()]
         await until(is_healthy, "doctor to report a healthy cluster", interval=5)

@@ -34,7 +34,8 @@ class Sent:
 class Client:
     """A process that produces a record for each line `TOPIC PARTITION NUMBER`, and consumes the topic `KEPT`.
 
-    It prints `delivered NUMBER OFFSET`, `failed NUMBER ERROR` and `consumed PARTITION OFFSET`.
+    It prints `delivered NUMBER OFFSET`, `failed NUMBER ERROR` and `consumed PARTITION OFFSET`. librdkafka's also prints
+    `deadlocked COUNT consumer` when it replaces its consumer.
     """
 
     def __init__(self, log, command):
@@ -62,7 +63,10 @@ class Client:
     async def follow(self):
         async for line in self._process.stdout:
             self.handle(*line.decode().split())
-        raise AssertionError(f"{self.name} has exited: {self.log.read_text()[-2000:]}")
+        raise AssertionError(f"{self.name} has exited: {self.last_output()}")
+
+    def last_output(self):
+        return self.log.read_text()[-2000:]
 
     def handle(self, event, number, result):
         number = int(number)
@@ -73,6 +77,8 @@ class Client:
             self.positions[number] += 1
         elif event == "delivered":
             self.outstanding.pop(number).offset = int(result)
+        elif event == "deadlocked":
+            print(f"         the consumer of {self.name} has deadlocked, and was replaced", flush=True)
         else:
             for each in self.outstanding.values() if result in TIMEOUTS else ():
                 each.may_repeat = True
