@@ -13,6 +13,7 @@ from collections import deque
 from itertools import cycle, islice
 
 import bookkeeper
+from bookkeeper.errors import BackpressureError
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run
 
@@ -30,7 +31,12 @@ async def main(runtime: Runtime) -> None:
         in_flight: deque[list[asyncio.Future[int]]] = deque()
         end = runtime.now() + float(seconds)
         while runtime.now() < end:
-            in_flight.append([writer.append_nowait(payload) for writer in islice(order, BATCH)])
+            in_flight.append(batch := [])
+            for writer in islice(order, BATCH):
+                try:
+                    batch.append(writer.append_nowait(payload))
+                except BackpressureError:  # the writer's limit is lower while a connection is congested
+                    await writer.append(payload)
             for future in reversed(in_flight.popleft()) if len(in_flight) == BATCHES_IN_FLIGHT else ():
                 await future
         await asyncio.gather(*(writer.close(drain=True) for writer in writers))
