@@ -2,6 +2,7 @@
 
 import json
 import sys
+import threading
 from collections import Counter
 from functools import cache
 from importlib.resources import files
@@ -107,6 +108,17 @@ class Pipeline:
         if self.spark is not None:  # otherwise a test's few records would never reach Spark
             options.setdefault("minPartitions", 1)
         return bookkeeper.spark.to_table(self.spark, self.uri, self.topic, self.table, **options)
+
+    def follow(self, *steps, **options):
+        """Run a following job. Each time that it has caught up, call the next step, and after the last one stop it."""
+        stop, rest = threading.Event(), [lambda: None, *steps]  # a first batch is reported before its commit
+
+        def on_progress(report):
+            if not (report.lag and len(rest) <= len(steps)):
+                rest.pop(0)() if rest else stop.set()
+
+        options = {"retry_timeout": 600, "interval": 0.001, **options}
+        return self.run(follow=True, stop=stop, on_progress=on_progress, **options)
 
     def command(self, **options):
         """Return the command that runs the job in a process of its own."""

@@ -1,17 +1,20 @@
 """The job `to_table` on real bookies and real tables. Its tasks run in this process, so no JVM is needed."""
 
 import itertools
-import os
-import time
+from contextlib import ExitStack
 
 import pytest
+from pyiceberg.catalog import load_catalog
 
 import bookkeeper.sync
+from bookkeeper.spark.jobs.tables import iceberg_catalog, job
 from bookkeeper.spark.session import close_idle
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.tables import FORMATS, Pipeline
 
+from .clock import Clock
 from .crashes import install_fuse
+from .outside.faulty_catalog import faulty_catalog
 from .outside.spark_sql import spark_sql
 
 _NUMBERS = itertools.count()
@@ -66,16 +69,29 @@ def fuse(monkeypatch):
 
 
 @pytest.fixture
-def pass_days(monkeypatch, tmp_path):
-    """Advances the wall clock. The files that were written since the last call get the time that it showed then."""
-    real, ahead, seen = time.time_ns, [0], set()
-    monkeypatch.setattr(time, "time_ns", lambda: real() + ahead[0])
-    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+def clock(monkeypatch, tmp_path):
+    return Clock(monkeypatch, tmp_path)
 
-    def advance(days):
-        for path in set(tmp_path.rglob("*")) - seen:
-            os.utime(path, ns=(time.time_ns(),) * 2)
-            seen.add(path)
-        ahead[0] += int(days * 86_400e9)
 
-    return advance
+@pytest.fixture
+def pass_days(clock):
+    return clock.pass_days
+
+
+@pytest.fixture
+def lake(tmp_path, monkeypatch):
+    """A SQL catalog, which jobs know as `sql`, and through its attribute `server` as the REST catalog `rest`."""
+    settings = {"uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": f"file://{tmp_path}/lake"}
+    with ExitStack() as stack:
+        catalog = stack.enter_context(load_catalog("sql", **settings))
+        catalog.server = stack.enter_context(faulty_catalog(catalog))
+        every = {"sql": settings, "rest": {"uri": catalog.server.uri}}
+        monkeypatch.setattr(iceberg_catalog, "load_catalog", lambda name: load_catalog(name, **every[name]))
+        yield catalog
+
+
+@pytest.fixture
+def quick_retries(monkeypatch):
+    monkeypatch.setattr(job, "FIRST_PAUSE", 0.001)
+    monkeypatch.setattr(job, "LONGEST_PAUSE", 0.01)
+    monkeypatch.setattr(job, "FAILED_PAUSE", 0.01)

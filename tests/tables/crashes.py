@@ -1,6 +1,7 @@
 """Crashes the job after any of its steps."""
 
 from bookkeeper.spark.jobs.tables.delta import DeltaFormat
+from bookkeeper.spark.jobs.tables.delta_log import DeltaLog
 from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
 from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
 from bookkeeper.spark.jobs.tables.iceberg_snapshots import RowDelta
@@ -11,7 +12,7 @@ from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
 from bookkeeper.spark.jobs.tables.updates import Updating
 
 STEPS = [
-    (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaFormat, "_add_columns"),
+    (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaLog, "write"),
     (IcebergFormat, "commit"), (RowDelta, "commit"), (FolderCatalog, "_write"), (Source, "release"),
     (Storage, "delete"), (Updating, "resolve"), (Indexes, "store"),
 ]  # fmt: skip

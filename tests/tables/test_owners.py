@@ -244,7 +244,7 @@ def test_a_rest_catalog_supplies_the_storage_settings(iceberg, sql, tmp_path, mo
     with s3_server(tmp_path) as (endpoint, files), rest_catalog(tmp_path, endpoint) as url:
         settings = {"uri": url, "s3.endpoint": endpoint, "client.region": "us-east-1"}  # it sends the credentials
         catalog = load_catalog("lake", **settings)
-        monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg.load_catalog", {"lake": catalog}.get)
+        monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", {"lake": catalog}.get)
         lake = sql.catalog(
             type="rest", **settings, **{"s3.path-style-access": "true", "io-impl": "org.apache.iceberg.aws.s3.S3FileIO"}
         )

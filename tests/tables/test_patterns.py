@@ -141,7 +141,7 @@ def test_concurrent_tables_create_a_catalog_and_its_namespace_once(shop, delta, 
 
     for name in "abcdef":
         shop.add(name, ("a", {"n": 1}))
-    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg.load_catalog", connect)
+    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", connect)
     with ExitStack() as stack:
         names = delta.uri, rf"{delta.topic}\.(.)", "shop.{topic}"
         assert bookkeeper.spark.to_table(None, *names, pattern=True, format="iceberg", catalog="lake").records == 6

@@ -3,8 +3,6 @@
 import io
 import json
 import math
-import os
-import time
 
 import fastavro
 import pyarrow.parquet as pq
@@ -161,8 +159,7 @@ def test_a_deleted_row_leaves_an_idle_table_within_seven_days(pipeline, pass_day
         pass_days(days)
         assert not pipeline.run(**OPTIONS).erasure_delays
         assert days != 3 or files_with(pipeline.table / "data", "secret"), "the file was rewritten too early"
-    for path in pipeline.table.glob("_delta_log/*"):  # the library that expires the log has the real clock
-        os.utime(path, (time.time() - 7 * 86_400,) * 2)
+    pass_days(2.1)
     pipeline.run(**OPTIONS)
     assert (files_with(pipeline.table, "secret"), pipeline.rows("name")) == ([], [("kept",)] * 9)
 

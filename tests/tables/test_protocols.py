@@ -32,7 +32,9 @@ def test_deletion_vectors_need_their_feature_as_well_as_their_property(delta):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"minWriterVersion": 7, "writerFeatures": ["domainMetadata"]}, "domainMetadata"),
+        ({"minWriterVersion": 7, "writerFeatures": ["domainMetadata", "rowTracking"]}, "E rowTracking.*E domainMeta"),
+        ({"minWriterVersion": 7, "writerFeatures": ["clustering", "domainMetadata"]}, "domainMetadata.*new table"),
+        ({"minWriterVersion": 6}, "version 6; set the property"),
         ({"minWriterVersion": 8}, "version 8"),
     ],
 )

@@ -272,7 +272,7 @@ def test_a_single_run_waits_for_acknowledged_records(delta, namespace):
 
 def test_an_iceberg_catalog_takes_the_commits(delta, tmp_path, monkeypatch):
     catalog = load_catalog("lake", uri=f"sqlite:///{tmp_path}/catalog.db", warehouse=f"file://{tmp_path}/lake")
-    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg.load_catalog", {"lake": catalog}.get)
+    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", {"lake": catalog}.get)
     delta.format, delta.table = "iceberg", "shop.orders"
     options = {"catalog": "lake", "mode": "latest", "dead_letters": "shop.letters", "history": 0}
     delta.send(("a", {"n": 1}), ("b", b"?"))

@@ -31,7 +31,8 @@ from .columns import (
 from .conversions import TIMES, Targets
 from .decoding import LEGACY_NOTICE, Decoding
 from .erasure import purge_marked_rows
-from .formats import CommitConflictError, DataFile
+from .failures import CommitConflictError
+from .formats import DataFile
 from .latest import store_latest
 from .layout import TableFile, packed, total_size
 from .long_values import LongValues
@@ -278,8 +279,13 @@ class BatchWriter:
             target.commit(
                 target.next_version(), target.unchanged_layout(), replace(target.state, delivered=paths), Edit(units)
             )
-        target.merge_small_files()
-        table.rearrange(replace(table.state, dead_letters=()))
+
+    def forget_dead_letters(self) -> None:
+        """Drop the staged dead letters. That waits for the next step, in case their commit is overwritten."""
+        if self.dead_letters is not None and self.table.state.dead_letters:
+            self._deliver_dead_letters()
+            self.dead_letters.merge_small_files()
+            self.table.rearrange(replace(self.table.state, dead_letters=()))
 
 
 def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, staged: TableFile) -> BitMap64:

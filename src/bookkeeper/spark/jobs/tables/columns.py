@@ -17,6 +17,7 @@ from .... import SchemaError
 from ....streams.rows.evolution import merge
 from ....streams.rows.types import DataType, array_of, leaves, map_of, struct_of
 from ....streams.rows.vectors import arrow_type
+from ...errors import OptionError
 
 Path = tuple[str, ...]
 """The names that lead to a nested column. Those within arrays and maps are `element`, `key` and `value`."""
@@ -172,6 +173,19 @@ def column_type(kind: pa.DataType, depth: int = 0) -> DataType:
     if str(kind) not in _SCALARS:
         raise SchemaError(f"columns of type {kind} are not supported")
     return DataType(_SCALARS[str(kind)])
+
+
+def checked_row(schema: pa.Schema, table: str) -> DataType:
+    """Return the columns of a table. Raises `OptionError` if its owner has added one that the job cannot write."""
+    for field in schema:
+        try:
+            column_type(field.type)
+        except SchemaError as error:
+            raise OptionError(
+                f"the job cannot write the column {field.name} of {table}, because {error}; "
+                "drop it, and add it as a string or as binary"
+            ) from None
+    return column_type(pa.struct(schema))
 
 
 def storable(kind: DataType, *, keep_empty: bool) -> DataType | None:

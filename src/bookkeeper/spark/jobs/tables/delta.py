@@ -1,79 +1,67 @@
-"""Commits to a Delta Lake table with `deltalake`.
+"""Commits to a Delta Lake table.
 
-The library cannot commit deletion vectors, a change feed, or a changed type or partitioning together with files. Only
-such commits are written directly. Its VACUUM is not used, because it ignores that one file can be removed with several
-vectors.
+`deltalake` creates the table, reads its snapshots and writes its checkpoints. The job writes the commits, because the
+library cannot commit deletion vectors, a change feed, or changed columns together with files. Its VACUUM is not used,
+because it ignores that one file can be removed with several vectors.
 """
 
 from __future__ import annotations
 
 import json
 import math
-import re
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
-from urllib.parse import parse_qsl
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
-from deltalake import CommitProperties, DeltaTable, Schema, TableFeatures, Transaction
-from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
-from deltalake.transaction import AddAction, RemoveAction
+from deltalake import DeltaTable, Schema
+from deltalake.exceptions import DeltaError, TableNotFoundError
+from pyarrow import fs
 from pyroaring import BitMap64
 
-from ....streams.archive.location import Location
 from ....streams.rows.types import DataType
 from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError
-from ...files import locate, setting
+from ...files import locate
+from . import delta_protocol as rules
+from .binding import Binding
 from .columns import (
     CHANGE_TYPE,
     STRING,
     changed_types,
+    checked_row,
     column_type,
     fields_of,
     overlap,
-    retyped,
     schema_of,
     walk,
     with_fields,
 )
 from .conversions import YEARS_1_TO_9999
 from .deletion_vectors import read_vector, write_vectors
-from .delta_log import Action, DeltaLog, as_json
-from .formats import (
-    STATE_KEY,
-    VERSION_KEY,
-    Checkpoint,
-    Commit,
-    CommitConflictError,
-    DataFile,
-    FileLayout,
-    Marking,
-    TableFormat,
-)
+from .delta_history import CLEANED, DeltaHistory
+from .delta_log import PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
+from .delta_store import DeltaStore
+from .failures import CommitConflictError
+from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, DataFile, FileLayout, Marking, TableFormat
 from .layout import FEED, new_name
+from .ownership import check_unused_folder
 from .plan import IDENTITY, PartitionBy
 from .statistics import ColumnStatistics, Statistics, read_statistics
 from .storage import Storage
 
-IMPLEMENTED_FEATURES = {"timestampNtz", "appendOnly", "deletionVectors", "changeDataFeed", "vacuumProtocolCheck"}
-DORMANT_FEATURES = {"invariants", "checkConstraints", "generatedColumns", "columnMapping"}
-"""A protocol may list these, but the job refuses a table that uses one."""
-_FILE_RETENTION, _LOG_RETENTION = "delta.deletedFileRetentionDuration", "delta.logRetentionDuration"
-_VECTORS, _FEED = "delta.enableDeletionVectors", "delta.enableChangeDataFeed"
-_LOG_CLEANUP = "delta.enableExpiredLogCleanup"
 LOG_SECONDS = 3600.0
-"""How often the log of a table that erases rows is expired, and how long a commit then waits for a checkpoint."""
+"""How long a commit waits for a checkpoint in a table that erases rows."""
+RACE_SECONDS = 120.0
+"""How long another writer may take from finding a commit's number free to overwriting it, with S3's retries."""
 _FEED_COLUMNS = {CHANGE_TYPE, "_commit_version", "_commit_timestamp"}
 _DERIVED = b"bookkeeper.partition"
 """In the metadata of a partition column that the job computes: the transform, a space, and the source column."""
 _PERIODS = {"year": "%Y", "month": "%Y-%m", "day": "%Y-%m-%d", "hour": "%Y-%m-%d-%H"}
-_SECONDS = {"millisecond": 0.001, "second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _BOUNDED = (pa.int32(), pa.int64(), pa.date32(), pa.string())
 """The types whose Parquet bounds are valid as Delta's statistics. Timestamps are rounded for them."""
 
@@ -83,127 +71,173 @@ class DeltaFormat(TableFormat):
 
     usual_retention = 7 * 86_400.0
 
-    def __init__(self, location: str) -> None:
-        self._place = locate(location)
-        if not (self._place.is_local or self._place.is_s3):
-            raise OptionError(f"a Delta table must be in a folder or on S3, not at {self._place.name}")
-        self.name, self.storage = self._place.name, Storage(str(self._place))
-        self._log = DeltaLog(self.storage, self.name, _storage_options(self._place))
+    def __init__(self, location: str, binding: Binding) -> None:
+        place, self.binding = locate(location), binding
+        self._store = DeltaStore(place)
+        self.name, self.storage = place.name, Storage(str(place))
+        self._log = DeltaLog(self.storage, self._store)
+        self._history = DeltaHistory(self.storage, self._store, self._log)
         self._number = self._synced = -1
-        self._log_due = -math.inf
+        self._last: tuple[int, bytes | None] = -1, None
+        """The number and the text of the last commit that was read or written."""
+        self._checked = 0
+        """The job's version at the last `check_commits`."""
+        self._wanted: dict[str, str] = {}
+        """The properties that the next commit sets."""
         self._counted = -1, 0
         """A commit's number, and the files after it."""
 
     def load(self, initial: DataType) -> None:
-        with self._translated():
-            if self._number < 0:
-                self._table = self._open(initial)
-            elif not self._log.is_last(self._table.version()):
+        if self._number < 0:
+            self._table = self._open() or self._create(initial)
+        else:
+            self.confirm()
+            if self._last[0] > self._number or self._log.has(self._number + 1):
                 self._table.update_incremental()
-            if self._number != self._table.version():
-                self._describe()
+        if self._number != self._table.version():
+            self._describe()
 
-    def _open(self, initial: DataType) -> DeltaTable:
-        if self._place.is_local:
-            self.storage.locate("")[0].create_dir(self.name)
+    def _open(self) -> DeltaTable | None:
+        """Read the table without any cache. Returns None if there is none yet."""
         try:
-            return DeltaTable(self.name, storage_options=_storage_options(self._place))
+            exists = not self._store.is_local or self.storage.info("").type != fs.FileType.NotFound
+            table = DeltaTable(self.name, storage_options=self._store.options) if exists else None
         except TableNotFoundError:
-            return DeltaTable.create(self.name, schema_of(initial), storage_options=_storage_options(self._place))
+            table = None
+        except DeltaError as error:
+            if "Unsupported" not in str(error):
+                raise
+            raise OptionError(f"table {self.name}: the job cannot read it ({error}); write a new table") from None
+        self.binding.check(None if table is None else str(table.metadata().id))
+        return table
+
+    def _create(self, initial: DataType) -> DeltaTable:
+        check_unused_folder(self.storage, self.name)
+        self.storage.delete([CLEANED])
+        table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options)
+        self.binding.check(str(table.metadata().id))
+        return table
+
+    def confirm(self) -> None:
+        number, known = self._last
+        if (text := self._log.text(number)) is None or text != known:
+            self._open()
+        if text != known:
+            raise CommitConflictError(f"commit {number} of {self.name} has changed or is gone, so it is read again")
 
     def _describe(self) -> None:
-        metadata, full = self._table.metadata(), pa.schema(self._table.schema().to_arrow())
+        metadata, number = self._table.metadata(), self._table.version()
+        self.binding.check(str(metadata.id))
         self._settings = metadata.configuration
-        self._check()
+        if refused := rules.refusals(self._table.protocol(), self._settings, self._table.schema().to_json()):
+            raise OptionError(f"table {self.name}: the job does not support {'. Nor '.join(refused)}")
+        self._full = full = pa.schema(self._table.schema().to_arrow())
         derived = {each.name: each.metadata[_DERIVED].decode() for each in full if _DERIVED in (each.metadata or {})}
         self._partitions = {
             name: PartitionBy(*derived.get(name, f"{IDENTITY} {name}").split(" ", 1))
             for name in metadata.partition_columns
         }
         self.schema = pa.schema(each for each in full if each.name not in derived)
-        self.row, self._number = column_type(pa.struct(self.schema)), self._table.version()
-        self.version = self._table.transaction_version(VERSION_KEY) or 0
-        self.retention = _seconds(self._settings.get(_FILE_RETENTION, "1 week"))
-        self.marks_rows = self._settings.get(_VECTORS, "").lower() == "true" and "deletionVectors" in self._features
-        self.has_feed = self._settings.get(_FEED, "").lower() == "true"
-        self._listed: dict[DataFile, Action] | None = None
+        self.row, self.retention = checked_row(self.schema, self.name), rules.file_retention(self._settings)
+        features = self._table.protocol().writer_features or ()
+        self.marks_rows = rules.is_on(self._settings, rules.VECTORS) and "deletionVectors" in features
+        self.has_feed = rules.is_on(self._settings, rules.CHANGE_FEED)
+        self._listed: Mapping[DataFile, Action] | None = None
+        if self._last[0] != number:
+            self._last = number, self._log.text(number)
+        self._head, self._number = parsed(number, self._last[1] or b""), number
+        self._find_checkpoint()
+        self._sync()
 
-    def _check(self) -> None:
-        self._features = {*(self._table.protocol().writer_features or ())}
-        features = sorted(self._features - IMPLEMENTED_FEATURES - DORMANT_FEATURES)
-        refused = [f"the feature {name}; drop it with ALTER TABLE DROP FEATURE" for name in features]
-        if (version := self._table.protocol().min_writer_version) > 7:
-            refused.append(f"writer version {version}; write a new table")
-        if self._settings.get("delta.columnMapping.mode", "none") != "none":
-            refused.append("column mapping; set the property delta.columnMapping.mode to none")
-        refused += [
-            f"the constraint {key[18:]}; drop it" for key in self._settings if key.startswith("delta.constraints.")
-        ]
-        if re.search(r'"delta\.(invariants|generationExpression|identity\.\w+)":', self._table.schema().to_json()):
-            refused.append("generated columns and invariants; write a new table")
-        if refused:
-            raise OptionError(f"table {self.name}: the job does not support {refused[0]}")
+    def _find_checkpoint(self) -> None:
+        version = self._table.transaction_version(VERSION_KEY) or 0
+        found = self._log.checkpoint(self._head, version)
+        self.version = max(version, found.version)  # the owner can let transactions expire
+        last_state = None if found.version == self.version else self._log.last_state(self._number)
+        self._checkpoint = found._replace(last_state=last_state)
 
     def checkpoint(self) -> Checkpoint:
-        found = self._log.checkpoint(self._number, self.version)
-        self.version = max(self.version, found.version)  # the owner can let transactions expire
-        self._sync()
-        return found if found.version == self.version else found._replace(last_state=self._log.last_state(self._number))
+        return self._checkpoint
 
     def _sync(self) -> None:
         """Make the last commits durable, including those of a job that was killed."""
-        self._log.sync(range(max(self._synced + 1, self._table.version() - 8), self._table.version() + 1))
-        self._synced = self._table.version()
+        self._log.sync(range(max(self._synced + 1, self._number - 8), self._number + 1))
+        self._synced = self._number
+
+    def check_commits(self, *, replays: bool) -> None:
+        since = (self._checked or self._checkpoint.version) - int(RACE_SECONDS * 1e6)
+        if (gap := self._log.first_gap(self._head, since)) is not None:
+            before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options)
+            if before.transaction_version(VERSION_KEY) != gap.parent:  # otherwise a checkpoint has the lost commit
+                self._roll_back(gap, before, replays=replays)
+        self._checked = min(self._checkpoint.version, int(time.time() * 1e6))
+
+    def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:
+        """Restore the version before a gap, as Spark's RESTORE would. The job then reads the later records again."""
+        cause = f"another writer has overwritten a commit of the job in {self.name}, before version {gap.number}"
+        present = self._open()
+        assert present is not None
+        old, new = ({as_json(each): each for _, each in self._listing(table)} for table in (before, present))
+        added, removed = ([one[key] for key in one.keys() - other.keys()] for one, other in ((old, new), (new, old)))
+        paths = (path for each in added for path in self._history.paths(each))
+        if not replays or not all(self.storage.info(path).is_file for path in paths):
+            raise JobError(f"{cause}, so rows are missing; use a new table")
+        if gap.owners_changes:
+            raise JobError(f"{cause}; run RESTORE with VERSION AS OF {gap.number - 1}, and repeat your later changes")
+        counts = {self._history.path(each["path"]): each["num_records"] for each in _add_actions(before)}
+        for each in added:  # a deletion vector needs the count
+            rows = counts[self._history.path(each["path"])]
+            each["stats"] = None if rows is None else as_json({"numRecords": rows, "tightBounds": False})
+        actions = _file_actions("RESTORE", {"operationParameters": {"version": str(gap.number - 1)}}, added, removed)
+        columns = [(table.schema().to_json(), table.metadata().partition_columns) for table in (before, present)]
+        if columns[0] != columns[1]:
+            actions.append(self._metadata(*columns[0]))
+        self.confirm()
+        self._log.write(self._number + 1, actions)
+        raise CommitConflictError(f"{cause}, so the job has restored the version before, and reads on from there")
 
     def files(self) -> list[DataFile]:
         return list(self._actions())
 
     def file_count(self) -> int:
         if self._counted[0] != self._number:
-            with self._translated():
-                self._counted = self._number, len(self._table.file_uris())
+            self._counted = self._number, len(self._table.file_uris())
         return self._counted[1]
 
-    def _actions(self) -> dict[DataFile, Action]:
+    def _actions(self) -> Mapping[DataFile, Action]:
         """Return the fields that identify each file in an action."""
         if self._listed is None:
-            with self._translated():
-                found = pa.table(self._table.get_add_actions())
-            wanted = {"path", "size_bytes", "num_records", "partition", "deletion_vector"}.intersection(
-                found.column_names
-            )
-            self._listed = dict(map(self._listed_file, found.select(list(wanted)).to_pylist()))
+            self._listed = dict(self._listing(self._table))
         return self._listed
 
-    def _listed_file(self, found: Mapping[str, Any]) -> tuple[DataFile, Action]:
-        values = {name: (found["partition"] or {}).get(name) for name in self._partitions}
+    def _listing(self, table: DeltaTable) -> list[tuple[DataFile, dict[str, Any]]]:
+        """Return each file with its action. After a lost commit, a file can have two."""
+        return list(map(partial(self._listed_file, table.metadata().partition_columns), _add_actions(table)))
+
+    def _listed_file(self, partitions: Sequence[str], found: Mapping[str, Any]) -> tuple[DataFile, dict[str, Any]]:
+        values = {name: (found["partition"] or {}).get(name) for name in partitions}
         action = {"path": found["path"], "size": found["size_bytes"], "partitionValues": _as_texts(values)}
         if vector := found.get("deletion_vector"):
             action["deletionVector"] = {key: value for key, value in vector.items() if value is not None}
         deletions = partial(read_vector, vector) if vector else None
         share = vector["cardinality"] / (found.get("num_records") or math.inf) if vector else 0.0
-        path = next(self._log.paths(action))
+        path = self._history.path(found["path"])
         return DataFile(path, action["size"], (*values.values(),), deletions, values, marked_share=share), action
 
     def never_empty(self, partitions: Sequence[PartitionBy] | None) -> list[str]:
         return [each.column for each in (self._partitions.values() if partitions is None else partitions)]
 
     def set_retention(self, seconds: float, *, replace: bool) -> None:
-        log = f"interval {math.ceil(seconds / 86_400) + 1} days"  # release 0.4.0 stored this for the files too
-        wanted = {_LOG_RETENTION: max(self._settings.get(_LOG_RETENTION, log), log, key=_seconds)}
-        if replace or self._settings.get(_FILE_RETENTION, log) == log:
-            self._set(wanted | {_FILE_RETENTION: f"interval {math.ceil(seconds)} seconds"})
+        days = f"interval {math.ceil(seconds / 86_400) + 1} days"  # release 0.4.0 stored this for the files too
+        if replace or self._settings.get(rules.FILE_RETENTION, days) == days:
+            longest = max(self._settings.get(rules.LOG_RETENTION, days), days, key=rules.seconds_of)
+            self._wanted |= {rules.LOG_RETENTION: longest, rules.FILE_RETENTION: rules.interval_of(seconds)}
 
     def allow_marks(self) -> None:
-        self._set({_VECTORS: "true"})
+        self._wanted[rules.VECTORS] = "true"
 
     def marking(self, version: int, files: Iterable[DataFile]) -> Marking:  # noqa: ARG002
         return partial(_mark, self.storage, version, list(self._partitions))
-
-    def _set(self, settings: dict[str, str]) -> None:
-        if not settings.items() <= self._settings.items():
-            with self._translated():
-                self._table.alter.set_table_properties(settings, commit_properties=CommitProperties(None, 0))
 
     def prepare(
         self, row: DataType, partitions: Sequence[PartitionBy] | None, renamed: Mapping[str, str]
@@ -224,98 +258,67 @@ class DeltaFormat(TableFormat):
                 full = full.append(pa.field(name, kind, metadata={_DERIVED: f"{how} {source}"}))
         if self.has_feed and (taken := _FEED_COLUMNS.intersection(map(str.lower, full.names))):
             raise OptionError(
-                f"the change feed of {self.name} reserves the name {min(taken)}; use --omit, or unset {_FEED}"
+                f"the change feed of {self.name} reserves the name {min(taken)}; "
+                f"use --omit, or unset {rules.CHANGE_FEED}"
             )
-        self._renames = overlap(self.row, row) != self.row
-        same_columns = not (self._renames or changed_types(self.row, row))
+        same_columns = overlap(self.row, row) == self.row and not changed_types(self.row, row)
         self._replaces = not same_columns or named != self._partitions
         same_periods = all(each.transform == IDENTITY for _, each in named.items() ^ self._partitions.items())
+        if not self._replaces:  # new columns go last, also after a computed one
+            places = {name: place for place, name in enumerate(self._full.names)}
+            full = pa.schema(sorted(full, key=lambda each: places.get(each.name, len(places))))
         self._next = row, full, list(named)
         transforms = [((name,), partial(_partition_values, how, name)) for how, name in partitions]
         return FileLayout(schema, transforms, self._replaces, same_columns and same_periods)
 
     def commit(self, commit: Commit) -> None:
-        row, _, names = self._next
-        now, changes = int(time.time() * 1000), commit.changes_data
+        names, changes = self._next[2], commit.changes_data
         removed = [self._actions()[file] for file in (*commit.removed, *commit.marked)]
-        if removed and changes and self._settings.get("delta.appendOnly", "").lower() == "true":
-            raise OptionError(f"the job must replace rows of {self.name}; unset its property delta.appendOnly")
+        if removed and changes and rules.is_on(self._settings, rules.APPEND_ONLY):
+            raise OptionError(f"the job must replace rows of {self.name}; unset its property {rules.APPEND_ONLY}")
         added: list[Action] = [
             _action(file, names) | {"stats": _stats(file.statistics, names)} for file in commit.added
         ]
         added += [{**self._actions()[file], **marks} for file, marks in commit.marked.items()]
-        count = self.file_count() + len(added) - len(removed)
-        with self._translated():
-            number = self._number + self._add_features(row) + self._add_columns(row, commit.interim_state)
-            if self._table.version() != number:
-                raise CommitConflictError(f"another writer has changed the table {self.name}")
-            special = any("deletionVector" in each or "%" in each["path"] for each in (*added, *removed))
-            if special or self._replaces or commit.feed:
-                self._commit_directly(commit, added, removed, now)
-            else:
-                actions: list[AddAction | RemoveAction] = [
-                    *(AddAction(a["path"], a["size"], a["partitionValues"], now, changes, a["stats"]) for a in added),
-                    *(RemoveAction(r["path"], changes, now, r["size"], r["partitionValues"]) for r in removed),
-                ]
-                once = CommitProperties({STATE_KEY: commit.state}, 0, [Transaction(VERSION_KEY, commit.version)])
-                self._table.create_write_transaction(
-                    actions, "append", self._table.schema(), names, commit_properties=once
-                )
-        self._counted = number + 1, count
-
-    def _add_features(self, row: DataType) -> bool:
-        """Enable what a changed type needs, in a commit of its own."""
-        if (
-            not self._replaces
-            or "timestampNtz" in self._features
-            or all(kind.name != "timestamp_ntz" for _, kind in walk(row))
-        ):
-            return False
-        self._table.alter.add_feature(
-            TableFeatures.TimestampWithoutTimezone, True, commit_properties=CommitProperties(None, 0)
-        )
-        return True
-
-    def _add_columns(self, row: DataType, state: str) -> bool:
-        """Add any new columns and fields in a commit of their own, which also enables the features that they need."""
-        known, kept = (
-            dict(self.row.fields),
-            {".".join(path): old for path, (old, _) in changed_types(self.row, row).items()},
-        )
-        changed = tuple(each for each in retyped(row, kept).fields if known.get(each[0]) != each[1])
-        if self._renames or not changed:
-            return False
-        fields = Schema.from_arrow(pa.schema(_evolved(pa.struct(self.schema), DataType("struct", changed)))).fields
-        self._table.alter.add_columns(fields, commit_properties=CommitProperties({STATE_KEY: state}, 0))
-        return True
-
-    def _commit_directly(self, commit: Commit, added: Sequence[Action], removed: Sequence[Action], now: int) -> None:
-        number, changes = self._table.version() + 1, {"dataChange": commit.changes_data}
-        operation = "OPTIMIZE" if not commit.changes_data else "WRITE" if self._replaces else "MERGE"
-        info = {"timestamp": now, "operation": operation, "operationParameters": {}, "isBlindAppend": False}
-        actions: list[Action] = [
-            {"commitInfo": info | {STATE_KEY: commit.state}},
+        operation = "OPTIMIZE" if not changes else "MERGE" if removed and not self._replaces else "WRITE"
+        info = {STATE_KEY: commit.state, PARENT_KEY: self._checkpoint.version}
+        actions = [
+            *_file_actions(operation, info, added, removed),
             {"txn": {"appId": VERSION_KEY, "version": commit.version}},
-            *(
-                {"remove": {**each, **changes, "deletionTimestamp": now, "extendedFileMetadata": True}}
-                for each in removed
-            ),
-            *({"add": {**each, **changes, "modificationTime": now}} for each in added),
-            *({"cdc": _action(file, self._next[2]) | {"dataChange": False}} for file in self._feed(commit)),
+            *({"cdc": _action(file, names) | {"dataChange": False}} for file in self._feed(commit)),
+            *self._changed_metadata(),
         ]
-        if self._replaces:
-            old, (_, schema, names) = self._table.metadata(), self._next
-            kept = {"id": old.id, "name": old.name, "description": old.description, "createdTime": old.created_time}
-            kept |= {"format": {"provider": "parquet", "options": {}}, "configuration": old.configuration}
-            actions.append(
-                {"metaData": kept | {"schemaString": Schema.from_arrow(schema).to_json(), "partitionColumns": names}}
-            )
-        self._log.write(number, actions)
-        if (number + 1) % int(self._settings.get("delta.checkpointInterval", 100)) == 0:
-            self._table.update_incremental()
-            self._table.create_checkpoint()
-            if self._log_retention() < math.inf:
-                self._table.cleanup_metadata()
+        number, count = self._number + 1, self.file_count() + len(added) - len(removed)
+        self.confirm()
+        self._last = number, self._log.write(number, actions)
+        self._counted, self._wanted = (number, count), {}
+        if commit.erases or (number + 1) % int(self._settings.get("delta.checkpointInterval", 100)) == 0:
+            self.load(self.row)
+            if self._number == number:  # otherwise the owner's commit may have settings that the library misreads
+                self._table.create_checkpoint()
+
+    def _changed_metadata(self) -> list[Action]:
+        """Return the actions that give the table the next commit's columns and properties, and their features."""
+        (row, schema, names), actions = self._next, list[Action]()
+        features = {"deletionVectors"} if rules.VECTORS in self._wanted else set()
+        if row != self.row and any(kind.name == "timestamp_ntz" for _, kind in walk(row)):
+            features.add("timestampNtz")
+        if protocol := rules.with_features(self._table.protocol(), features):
+            actions.append({"protocol": protocol})
+        if row != self.row or self._replaces:
+            actions.append(self._metadata(Schema.from_arrow(schema).to_json(), names))
+        elif self._next_settings() != self._settings:
+            actions.append(self._metadata(self._table.schema().to_json(), self._table.metadata().partition_columns))
+        return actions
+
+    def _next_settings(self) -> dict[str, str]:
+        return self._settings | rules.respelled(self._settings) | self._wanted
+
+    def _metadata(self, schema: str, partitions: Sequence[str]) -> Action:
+        old = self._table.metadata()
+        kept = {"id": old.id, "name": old.name, "description": old.description, "createdTime": old.created_time}
+        kept |= {"format": {"provider": "parquet", "options": {}}, "configuration": self._next_settings()}
+        return {"metaData": kept | {"schemaString": schema, "partitionColumns": partitions}}
 
     def _feed(self, commit: Commit) -> Sequence[DataFile]:
         """Return the files of a commit's change feed. An empty one says that a rewrite has kept every value."""
@@ -328,38 +331,70 @@ class DeltaFormat(TableFormat):
             return [DataFile(path, sink.tell(), (None,) * len(names))]
 
     def expiring(self, *, streamed: bool) -> AbstractContextManager[set[str]]:  # noqa: ARG002
-        return self._log.cleaning(self._number, self.retention)
-
-    def _log_retention(self) -> float:
-        cleans = self._settings.get(_LOG_CLEANUP, "").lower() != "false"
-        return _seconds(self._settings.get(_LOG_RETENTION, "30 days")) if cleans else math.inf
-
-    def expire_log(self) -> None:
-        if time.time() < self._log_due or self._log_retention() == math.inf:
-            return
-        self._log_due, first = time.time() + LOG_SECONDS, partial(self._log.first_recent, self._number)
-        with self._translated():
-            if self._log.last_checkpoint() + 1 < first(LOG_SECONDS):
-                self._table.create_checkpoint()
-            if first(1e10) + 1 < first(self._log_retention()):
-                self._table.cleanup_metadata()
-
-    def holders(self, seconds: float) -> list[str]:
-        text = f"Delta's log keeps each file's least and greatest values; check {_LOG_RETENTION} and {_LOG_CLEANUP}"
-        return [text] if self._log_retention() + 3 * LOG_SECONDS > seconds else []
+        return self._history.cleaning(self._number, self.retention)
 
     def unused(self, paths: set[str]) -> set[str]:
-        recent = range(self._log.first_recent(self._number, self.retention), self._number + 1)
-        return paths.difference(*map(self._log.paths, self._actions().values()), self._log.removed(recent))
+        rest = paths.difference(*map(self._history.paths, self._actions().values()))
+        return rest and rest - self._history.retained(rest, self._number, self.retention)
 
-    @contextmanager
-    def _translated(self) -> Iterator[None]:
-        try:
-            yield
-        except CommitFailedError as error:
-            raise CommitConflictError(f"cannot commit to {self.name}: {error}") from error
-        except DeltaError as error:
-            raise JobError(f"table {self.name}: {error}") from error
+    def expire_log(self) -> None:
+        seconds, protected = rules.log_retention(self._settings), int(self._settings.get(rules.PROTECTED_BEFORE, 0))
+        if self._history.first_recent(self._number, rules.FOREVER) < self._history.first_recent(self._number, seconds):
+            expired = self._history.expired_log(self._history.log_files(), seconds, protected)
+            self.confirm()
+            self.storage.delete(expired)
+
+    def describes_removed_rows(self) -> bool:
+        """The last checkpoint, its commit and all later ones never expire."""
+        files, old = self._history.log_files(), time.time() - LOG_SECONDS
+        last = max(files.checkpoints, default=-1)
+        if files.commits.get(last + 1, files.commits.get(last, math.inf)) > old:
+            return False
+        if last < self._number or not self._head.version or self._head.of("remove"):
+            return True
+        cutoff = (time.time() - self.retention) * 1000
+        return any((each.get("deletionTimestamp") or 0) < cutoff for each in self._revealing(files.checkpoints[last]))
+
+    def _revealing(self, checkpoint: Sequence[str]) -> list[Action]:
+        """Return the tombstones that have values of rows."""
+        stored = {name for name, (transform, _) in self._partitions.items() if transform == IDENTITY}
+        return [
+            each
+            for each in self._history.tombstones(checkpoint)
+            if each.get("stats") or not stored.isdisjoint(dict(each.get("partitionValues") or ()))
+        ]
+
+    def holders(self, seconds: float) -> list[str]:
+        kept = rules.log_retention(self._settings) + 3 * LOG_SECONDS
+        settings = f"{rules.LOG_RETENTION} and {rules.LOG_CLEANUP}"
+        if kept > seconds:
+            return [f"Delta's log keeps each file's least and greatest values; check {settings}"]
+        if kept + self.retention <= seconds:
+            return []
+        checkpoints = self._history.log_files().checkpoints
+        if any(self._revealing(checkpoints[each]) for each in sorted(checkpoints)):
+            return [
+                "Delta's checkpoints keep values of removed files for the history and then for the log's retention; "
+                f"lower --history or {rules.LOG_RETENTION}"
+            ]
+        return []
+
+
+def _add_actions(table: DeltaTable) -> list[dict[str, Any]]:
+    found = pa.table(table.get_add_actions())
+    wanted = {"path", "size_bytes", "num_records", "partition", "deletion_vector"}.intersection(found.column_names)
+    return list(found.select(list(wanted)).to_pylist())
+
+
+def _file_actions(operation: str, info: Action, added: Sequence[Action], removed: Sequence[Action]) -> list[Action]:
+    """Return the actions that describe a commit, and add and remove its files."""
+    now, changes = int(time.time() * 1000), {"dataChange": operation != "OPTIMIZE"}
+    usual = {"timestamp": now, "operation": operation, "operationParameters": {}, "isBlindAppend": False}
+    return [
+        {"commitInfo": {**usual, **info}},
+        *({"remove": {**each, **changes, "deletionTimestamp": now, "extendedFileMetadata": True}} for each in removed),
+        *({"add": {**each, **changes, "modificationTime": now}} for each in added),
+    ]
 
 
 def _action(file: DataFile, partitions: Sequence[str]) -> dict[str, Any]:
@@ -432,29 +467,3 @@ def _partition_values(transform: str, column: str, values: pa.Array) -> pa.Array
 def _as_texts(values: Mapping[str, Any]) -> dict[str, str | None]:
     texts = {name: json.dumps(each) if isinstance(each, bool) else str(each) for name, each in values.items()}
     return {name: None if values[name] is None else text for name, text in texts.items()}
-
-
-def _seconds(interval: str) -> float:
-    """Parse an interval such as `interval 2 days`. One that is not understood lasts for centuries."""
-    parts = re.findall(r"(\d+(?:\.\d+)?)\s*([a-z]+?)s?\b", interval.lower())
-    return sum(float(count) * _SECONDS.get(unit, 1e10) for count, unit in parts) if parts else 1e10
-
-
-def _storage_options(place: Location) -> dict[str, str]:
-    """Translate the session's S3 settings for `deltalake`, which finds missing ones in the environment."""
-    if not place.is_s3:
-        return {}
-    query, options = dict(parse_qsl(place.query)), {}
-    for ours, theirs in (
-        ("access.key", "access_key_id"),
-        ("secret.key", "secret_access_key"),
-        ("session.token", "session_token"),
-    ):
-        if value := setting(f"fs.s3a.bucket.{place.host}.{ours}") or setting(f"fs.s3a.{ours}"):
-            options[f"aws_{theirs}"] = value
-    if "region" in query:
-        options["aws_region"] = query["region"]
-    if "endpoint_override" in query:
-        scheme = query.get("scheme", "https")
-        options |= {"aws_endpoint_url": f"{scheme}://{query['endpoint_override']}", "allow_http": str(scheme == "http")}
-    return options

@@ -1,135 +1,154 @@
-"""The parts of Delta's log that `deltalake` does not offer: commits by number, and commits with any actions."""
+"""The parts of Delta's log that `deltalake` does not offer: commits by number, and commits with any actions.
+
+A commit is the exclusive creation of a file. But on S3, Delta's Spark library only checks that the file is absent, and
+can then overwrite the job's. So each of the job's commits names the one before it, which shows such a loss afterwards.
+"""
 
 from __future__ import annotations
 
 import json
-import math
-import time
-from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import takewhile
-from typing import Any
-from urllib.parse import unquote
+from typing import Any, NamedTuple
 
 from ...errors import JobError
-from .deletion_vectors import vector_path
-from .formats import STATE_KEY, VERSION_KEY, Checkpoint, CommitConflictError
+from .delta_store import DeltaStore
+from .failures import CommitConflictError
+from .formats import STATE_KEY, VERSION_KEY, Checkpoint
 from .storage import Storage
 
 Action = Mapping[str, Any]
 
-CLEANED = "_bookkeeper/cleaned"
-"""Holds the number of the first commit whose removed files may still exist. It only saves reading the earlier ones."""
+LOG = "_delta_log"
+PARENT_KEY = f"{VERSION_KEY}.parent"
+"""The name under which a commit has the job's version that it builds on."""
+
+
+class Entry(NamedTuple):
+    """A commit in the log."""
+
+    number: int
+    actions: Sequence[Action]
+
+    def of(self, kind: str) -> list[Action]:
+        return [each[kind] for each in self.actions if kind in each]
+
+    @property
+    def info(self) -> Action:
+        return next(iter(self.of("commitInfo")), {})
+
+    @property
+    def version(self) -> int:
+        """The job's version, or 0 for another program's commit."""
+        return next((each["version"] for each in self.of("txn") if each["appId"] == VERSION_KEY), 0)
+
+    @property
+    def changes_table(self) -> bool:
+        return bool(self.of("metaData")) or any(each.get("dataChange") for each in self.of("add") + self.of("remove"))
+
+    @property
+    def is_restore(self) -> bool:
+        return self.info.get("operation") == "RESTORE"
+
+
+class Gap(NamedTuple):
+    """A commit of the job whose parent the log lacks."""
+
+    number: int
+    parent: int
+    owners_changes: bool
+    """Whether another program has changed the table since."""
 
 
 class DeltaLog:
-    """The log of the table at `uri`. `options` are the storage options of `deltalake`."""
+    """The log of one table."""
 
-    def __init__(self, storage: Storage, uri: str, options: Mapping[str, Any]) -> None:
-        self._storage, self._uri, self._options = storage, uri, options
+    def __init__(self, storage: Storage, store: DeltaStore) -> None:
+        self._storage, self._store = storage, store
 
-    def _read(self, number: int) -> list[Action] | None:
+    def text(self, number: int) -> bytes | None:
         with suppress(FileNotFoundError):
-            return [json.loads(line) for line in self._storage.read(_path(number)).splitlines() if line.strip()]
+            return self._storage.read(commit_path(number))
         return None
 
-    def is_last(self, number: int) -> bool:
-        return not self._storage.info(_path(number + 1)).is_file and bool(self._storage.info(_path(number)).is_file)
+    def read(self, number: int) -> Entry | None:
+        return None if (text := self.text(number)) is None else parsed(number, text)
 
-    def write(self, number: int, actions: Sequence[Action]) -> None:
-        """Create a commit. Raises `CommitConflictError` if it exists."""
-        from obstore import exceptions, store
+    def has(self, number: int) -> bool:
+        return bool(self._storage.info(commit_path(number)).is_file)
 
-        options: Any = dict(self._options)
-        client: Any = {"allow_http": options.pop("allow_http")} if "allow_http" in options else None
-        bucket, _, prefix = self._uri.removeprefix("s3://").partition("/")
-        try:
-            target = (
-                store.S3Store(bucket, prefix=prefix, config=options, client_options=client)
-                if bucket
-                else store.LocalStore(self._uri)
-            )
-            target.put(_path(number), "".join(f"{as_json(each)}\n" for each in actions).encode(), mode="create")
-        except exceptions.AlreadyExistsError:
-            raise CommitConflictError(f"another writer has changed the table {self._uri}") from None
-        except exceptions.BaseError as error:
-            raise OSError(str(error).partition("\n")[0]) from error
+    def write(self, number: int, actions: Sequence[Action]) -> bytes:
+        """Create a commit, and return its text. Raises `CommitConflictError` if it exists."""
+        text = "".join(f"{as_json(each)}\n" for each in actions).encode()
+        if not self._store.create(commit_path(number), text):
+            raise CommitConflictError(f"another writer has changed the table {self._store.name}")
+        return text
 
     def sync(self, numbers: range) -> None:
         """Make commits durable, since neither library syncs local files."""
         for number in numbers:
             with suppress(FileNotFoundError):
-                self._storage.sync(_path(number))
+                self._storage.sync(commit_path(number))
 
-    def checkpoint(self, number: int, version: int) -> Checkpoint:
-        """Search backwards from a commit for the job's last one, skipping those that RESTORE has undone."""
-        restored, state = False, None
-        while number >= 0:
-            if (actions := self._read(number)) is None and not restored:
-                return Checkpoint(version, state)
-            info: Action = next((each["commitInfo"] for each in actions or () if "commitInfo" in each), {})
-            state = state or info.get(STATE_KEY)
-            for each in actions or ():
-                if each.get("txn", {}).get("appId") == VERSION_KEY:
-                    return Checkpoint(each["txn"]["version"], state)
-            if actions is None or info.get("operation") == "RESTORE":
-                target = str(info.get("operationParameters", {}).get("version"))
-                if not target.isdecimal() or int(target) >= number:
-                    raise JobError(
-                        f"the table {self._uri} was restored, but its log does not show the job's position then; "
-                        "restore it with VERSION AS OF to a version that the job wrote"
-                    )
-                restored, number = True, int(target) + 1
-            number -= 1
-        return Checkpoint(0, state)
+    def lineage(self, entry: Entry | None) -> Iterator[Entry]:
+        """Yield a commit and the earlier ones that the log has, without those that RESTORE has undone."""
+        while entry is not None:
+            yield entry
+            previous = entry.number - 1
+            if entry.is_restore:
+                target = str(entry.info.get("operationParameters", {}).get("version"))
+                if not target.isdecimal() or int(target) >= entry.number:
+                    return
+                previous = int(target)
+            entry = self.read(previous) if previous >= 0 else None
+
+    def checkpoint(self, head: Entry, version: int) -> Checkpoint:
+        """Find the job's last commit among the rows of `head`, whose snapshot has the transaction `version`."""
+        restored, state, entry = False, None, head
+        for entry in self.lineage(head):
+            state = state or entry.info.get(STATE_KEY)
+            if entry.version:
+                if entry.version < version and not restored:
+                    return Checkpoint(version)  # an overwritten commit lives on in one of Delta's checkpoints
+                return Checkpoint(entry.version, state)
+            restored |= entry.is_restore
+        if not restored:
+            return Checkpoint(version, state)
+        if entry.number == 0:
+            return Checkpoint(0, state)
+        raise JobError(
+            f"the table {self._store.name} was restored, but its log does not show the job's position then; "
+            "restore it with VERSION AS OF to a version that the job wrote"
+        )
+
+    def first_gap(self, head: Entry, since: int) -> Gap | None:
+        """Return the earliest loss of a commit that the job made after its version `since`."""
+        found: Gap | None = None
+        child, changed, entry = found, False, head
+        for entry in self.lineage(head):
+            if not entry.version:
+                changed |= entry.changes_table and not entry.is_restore
+                continue
+            if child is not None and child.parent != entry.version:
+                found = child
+            if entry.version < since or PARENT_KEY not in entry.info:
+                return found
+            child = Gap(entry.number, int(entry.info[PARENT_KEY]), changed)
+        return child if child is not None and child.parent and entry.number == 0 else found
 
     def last_state(self, last: int) -> str | None:
         """Return the newest state in the log, even if a RESTORE has undone it."""
-        for actions in takewhile(bool, map(self._read, range(last, -1, -1))):
-            for each in actions or ():
-                if state := each.get("commitInfo", {}).get(STATE_KEY):
-                    return str(state)
-        return None
-
-    def last_checkpoint(self) -> int:
-        """Return the number of the last commit that has one of Delta's own checkpoints, or -1."""
-        with suppress(FileNotFoundError, ValueError, KeyError):
-            return int(json.loads(self._storage.read("_delta_log/_last_checkpoint"))["version"])
-        return -1
-
-    def paths(self, action: Action) -> Iterator[str]:
-        """Yield the files that an `add` or `remove` action names."""
-        yield self._storage.relative(unquote(action["path"]))
-        if (vector := action.get("deletionVector")) and (path := vector_path(vector, self._storage)):
-            yield path
-
-    def removed(self, numbers: range) -> Iterator[str]:
-        """Yield the files that these commits have removed, and those of their change feed."""
-        for number in numbers:
-            for each in self._read(number) or ():
-                yield from self.paths(action) if (action := each.get("remove") or each.get("cdc")) else ()
-
-    def first_recent(self, last: int, seconds: float) -> int:
-        """Return the number of the first commit of the last `seconds`."""
-        cutoff = (time.time() - seconds) * 1e9
-        return bisect_left(
-            range(last + 1), cutoff, key=lambda number: self._storage.info(_path(number)).mtime_ns or -math.inf
-        )
-
-    @contextmanager
-    def cleaning(self, last: int, seconds: float) -> Iterator[set[str]]:
-        """Yield the files that were removed more than `seconds` ago, since the last block that succeeded."""
-        first, stop = self.first_recent(last, 1e10), self.first_recent(last, seconds)
-        with suppress(FileNotFoundError, ValueError):
-            first = max(first, int(self._storage.read(CLEANED)))
-        yield set(self.removed(range(first, stop)))
-        if stop > first:
-            self._storage.write(CLEANED, b"%d" % stop, durable=False)
+        entries = filter(None, takewhile(lambda each: each is not None, map(self.read, range(last, -1, -1))))
+        return next((str(each.info[STATE_KEY]) for each in entries if STATE_KEY in each.info), None)
 
 
-def _path(number: int) -> str:
-    return f"_delta_log/{number:020}.json"
+def commit_path(number: int) -> str:
+    return f"{LOG}/{number:020}.json"
+
+
+def parsed(number: int, text: bytes) -> Entry:
+    return Entry(number, [json.loads(line) for line in text.splitlines() if line.strip()])
 
 
 def as_json(value: Action) -> str:

@@ -7,6 +7,7 @@ an age, which needs no state and also covers the owner's deletions. The usual cl
 from __future__ import annotations
 
 import math
+import re
 import time
 from dataclasses import replace
 
@@ -19,6 +20,9 @@ from .tasks import Input
 
 MAX_TASKS = 64
 """The tasks of one rewrite, after which a batch gets its turn."""
+_NESTED_TABLE = re.compile(r"(.+/)(?:_delta_log/|metadata/[^/]+\.metadata\.json$)")
+_FOREIGN_FILE = re.compile(r"(?!_bookkeeper/|_delta_log/[^/]+$).*\.(?:parquet|avro|orc)")
+_SHARED_FILE = re.compile(r"(?!_bookkeeper/tables/).*\.(?:parquet|avro|orc|arrow|letters|keys)")
 
 
 def _rewrite_age(table: Table) -> float:
@@ -53,12 +57,34 @@ def forget_notes(table: Table, complete_as_of: float) -> None:
         table.rearrange(replace(state, tombstones=notes, pending=pending))
 
 
+def _unproven_files(table: Table, seconds: float) -> list[str]:
+    """Describe the files with values that are older than this, and that a cleaning has kept for lack of proof."""
+    if not table.format.deletes_files:
+        return []
+    times, others = table.format.storage.listing("", recursive=True), table.ownership.others
+    nested = tuple({found[1] for path in times if (found := _NESTED_TABLE.match(path))})
+    old = (path for path, at in times.items() if at < time.time() - seconds and not path.startswith(nested))
+    wanted = _SHARED_FILE if others else _FOREIGN_FILE
+    kept = table.format.unused({path for path in old if wanted.fullmatch(path) and not table.ownership.owns(path)})
+    if not kept:
+        return []
+    if others:
+        return [
+            f"the folder {table.format.storage.location} also has the table of {others[0]}, so the job keeps files "
+            "that may be either's; if that table was dropped, delete its metadata files, and otherwise use a new table"
+        ]
+    return [
+        f"no version names {min(kept)} or {len(kept) - 1:,} other files, which the job has not written; "
+        "delete them with VACUUM or remove_orphan_files"
+    ]
+
+
 def report_delays(table: Table) -> tuple[str, ...]:
     """Log and return what can keep deleted rows for too long. Call it after a cleaning."""
     if table.erase_after is None:
         return ()
     history, left = math.floor(table.format.retention), table.erase_after - _rewrite_age(table)
-    delays = table.format.holders(left)
+    delays = table.format.holders(left) + _unproven_files(table, left)
     if history > left:
         delays.append(f"the history keeps replaced files for {history:,} s; lower --history")
     elif (table.state.tombstones or table.state.pending) and NOTE_SECONDS + history > min(

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 from pyroaring import BitMap64
 
-from ....errors import BookKeeperError
 from ....streams.rows.types import DataType
+from .binding import Binding
 from .columns import Path
 from .plan import PartitionBy
 from .statistics import Statistics, StoredBounds
@@ -22,10 +22,6 @@ VERSION_KEY = "bookkeeper.to-table"
 """The name under which a table stores the job's version: Delta's application id, and Iceberg's property."""
 STATE_KEY = "bookkeeper.to-table.state"
 """The name under which a commit has the job's state."""
-
-
-class CommitConflictError(BookKeeperError):
-    """Another writer has changed the table since it was loaded. A retry may succeed."""
 
 
 @dataclass(frozen=True)
@@ -82,8 +78,6 @@ class Commit:
 
     version: int
     state: str
-    interim_state: str
-    """The state of the old rows with the new columns, for a format that adds those first."""
     added: Sequence[DataFile] = ()
     removed: Sequence[DataFile] = ()
     marked: Mapping[DataFile, Any] = field(default_factory=dict)
@@ -94,12 +88,15 @@ class Commit:
     """In the commit that repairs what older releases wrote: the present files that get new statistics."""
     feed: Sequence[DataFile] = ()
     """The files that describe all changed rows for a change feed."""
+    erases: bool = False
+    """Whether this is the commit for which `TableFormat.describes_removed_rows` has asked."""
 
 
 class TableFormat(ABC):
     """A table, as of the last `load`. Only metadata is read and written here."""
 
     name: str
+    binding: Binding
     storage: Storage
     row: DataType
     schema: pa.Schema
@@ -119,10 +116,28 @@ class TableFormat(ABC):
 
     @abstractmethod
     def load(self, initial: DataType) -> None:
-        """Read the table's current state. A missing table is created with the columns `initial`.
+        """Read the table's current state. It is created with the columns `initial` if the job has never seen it.
 
-        Raises `OptionError` if it uses features that the job cannot preserve.
+        Raises `OptionError` if it uses features that the job cannot preserve, and the errors of `confirm`.
         """
+
+    @abstractmethod
+    def confirm(self) -> None:
+        """Check that the folder still holds the table as it was loaded, apart from later commits.
+
+        Raises `JobError` if the table is gone or replaced, and otherwise `CommitConflictError`.
+        """
+
+    def check_commits(self, *, replays: bool) -> None:  # noqa: B027
+        """Check that the job's recent commits still exist. If one is lost, and the job `replays` its source after a
+        rollback, roll the table back. Raises `CommitConflictError` after that, and otherwise `JobError`."""
+
+    def close(self) -> None:  # noqa: B027
+        """Close any connections."""
+
+    def other_tables(self) -> list[str]:
+        """Return a metadata file of each other table that may have files in this one's folder."""
+        return []
 
     @abstractmethod
     def checkpoint(self) -> Checkpoint:
@@ -148,10 +163,10 @@ class TableFormat(ABC):
 
     @abstractmethod
     def set_retention(self, seconds: float, *, replace: bool) -> None:
-        """Store the retention in the table's properties. Without `replace`, a value of the owner stays."""
+        """Store the retention in the properties, by the next commit. Without `replace`, a value of the owner stays."""
 
     def allow_marks(self) -> None:  # noqa: B027
-        """Enable the features that `Commit.marked` needs."""
+        """Enable the features that `Commit.marked` needs, by the next commit."""
 
     @abstractmethod
     def marking(self, version: int, files: Iterable[DataFile]) -> Marking:
@@ -182,7 +197,11 @@ class TableFormat(ABC):
         """Return those of the files that certainly belong to no retained version."""
 
     def expire_log(self) -> None:  # noqa: B027
-        """Delete the expired metadata that would otherwise wait for more commits. Its statistics have values."""
+        """Delete the expired metadata that `expiring` leaves."""
+
+    @abstractmethod
+    def describes_removed_rows(self) -> bool:
+        """Return whether the metadata may keep values of removed files until a commit `erases` them."""
 
     @abstractmethod
     def holders(self, seconds: float) -> list[str]:

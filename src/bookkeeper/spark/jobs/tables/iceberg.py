@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -13,12 +12,13 @@ from typing import Any
 
 import pyarrow as pa
 from pyiceberg import exceptions, manifest
-from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.catalog.rest import RestCatalog
 from pyiceberg.io.pyarrow import (
     compute_statistics_plan,
 )
 from pyiceberg.table import Table, TableProperties, Transaction, update
 from pyiceberg.table.delete_file_index import DeleteFileIndex
+from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.refs import MAIN_BRANCH
 from pyiceberg.table.snapshots import Snapshot
 from pyiceberg.transforms import UnknownTransform, parse_transform
@@ -26,37 +26,45 @@ from pyiceberg.typedef import Record
 
 from ....streams.rows.types import DataType
 from ...errors import JobError, OptionError
-from .columns import Path, column_type
-from .formats import (
-    STATE_KEY,
-    VERSION_KEY,
-    Checkpoint,
-    Commit,
-    CommitConflictError,
-    DataFile,
-    FileLayout,
-    Marking,
-    TableFormat,
-)
+from .binding import Binding
+from .columns import Path, checked_row
+from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, DataFile, FileLayout, Marking, TableFormat
+from .iceberg_catalog import create_table, open_catalog, storage_of, table_of, translated
 from .iceberg_folder import FolderCatalog
-from .iceberg_history import ancestors, by_id, expired_snapshots, held_since, origins, without_history
+from .iceberg_history import (
+    MAX_REF_AGE,
+    Expiry,
+    ancestors,
+    by_id,
+    expired_refs,
+    expired_snapshots,
+    held_since,
+    origins,
+    statistics_files,
+    without_history,
+)
 from .iceberg_metrics import metrics, stored_bounds, with_metrics
 from .iceberg_schemas import arrow_schema, evolve, fields_by_path, iceberg_schema, moved_columns
-from .iceberg_snapshots import RowDelta, avro_name, delete_entry, read_deletes, state_of, write_deletes
-from .layout import version_of
+from .iceberg_snapshots import (
+    RowDelta,
+    avro_name,
+    delete_entry,
+    describes_removed_rows,
+    read_deletes,
+    state_of,
+    write_deletes,
+)
+from .layout import METADATA, version_of
 from .naming import Naming
 from .plan import IDENTITY, PartitionBy
 from .statistics import StoredBounds
-from .storage import Storage
+from .storage import Storage, is_absolute
 
 SEQUENCE_KEY = f"{VERSION_KEY}.sequence"
 """The property with the sequence number of the job's last snapshot."""
 EXPIRED = "_bookkeeper/expired"
 """Lists the files of expired snapshots until they are deleted, so that a crash leaves none behind."""
-_CREATING = threading.Lock()
-"""A SQL catalog fails if two threads create its own tables, or a namespace, at the same time."""
 _MAX_AGE = TableProperties.MAX_SNAPSHOT_AGE_MS
-_PROPERTIES = {"write.metadata.previous-versions-max": "10", "write.metadata.delete-after-commit.enabled": "true"}
 
 
 class IcebergFormat(TableFormat):
@@ -68,8 +76,8 @@ class IcebergFormat(TableFormat):
 
     usual_retention = TableProperties.MAX_SNAPSHOT_AGE_MS_DEFAULT / 1000
 
-    def __init__(self, table: str, catalog: str | None) -> None:
-        self.name, self._catalog = table, FolderCatalog(table) if catalog is None else _catalog(catalog, table)
+    def __init__(self, table: str, catalog: str | None, binding: Binding) -> None:
+        self.name, self.binding, self._catalog = table, binding, open_catalog(catalog, table)
         self.storage = Storage("")
         self._list: tuple[str, list[manifest.ManifestFile]] = "", []
         self._read: dict[str, list[manifest.ManifestEntry]] = {}
@@ -77,30 +85,50 @@ class IcebergFormat(TableFormat):
         """Manifests never change, so these cache the last list, the current entries and some retained paths."""
         self._found: tuple[object, Checkpoint] = None, Checkpoint()
         """The result of the last search through the history, after what it depends on."""
-        self._remaining: Sequence[Snapshot] | None = None
-        """All snapshots, within `expiring`."""
+        self._remaining: TableMetadata | None = None
+        """The metadata with all snapshots, within `expiring`."""
         self._held: dict[str, int] = {}
+        self._outside: list[str] = []
+        """The files of expired snapshots that are not in the table's folder."""
+        self._tables: dict[str, str] = {}
+        """The UUID in each metadata file of the folder that the table's log does not name."""
 
-    def _load(self, *, history: bool) -> Table:
-        if isinstance(self._catalog, FolderCatalog) and not history:
-            return self._catalog.load_head(self.name)
-        self._catalog.properties["snapshot-loading-mode"] = "all" if history else "refs"  # for a REST catalog
-        with self._translated():
-            table = self._catalog.load_table(self.name)
-        if not history:
-            table.metadata = without_history(table.metadata)
+    def close(self) -> None:
+        self._catalog.close()
+
+    def _find(self, *, history: bool) -> Table | None:
+        """Load the table, or return None if there is none yet."""
+        try:
+            if isinstance(self._catalog, FolderCatalog) and not history:
+                table = self._catalog.load_head(self.name)
+            else:
+                self._catalog.properties["snapshot-loading-mode"] = "all" if history else "refs"  # for a REST catalog
+                with translated(self.name):
+                    table = self._catalog.load_table(self.name)
+                table.metadata = table.metadata if history else without_history(table.metadata)
+        except (exceptions.NoSuchTableError, exceptions.NoSuchNamespaceError):
+            self.binding.check(None)
+            return None
+        self.binding.check(str(table.metadata.table_uuid))
         return table
 
+    def _load(self, *, history: bool) -> Table:
+        table = self._find(history=history)
+        assert table is not None, "a table that has existed is missed with an error"
+        return table
+
+    def confirm(self) -> None:
+        if isinstance(self._catalog, FolderCatalog):  # in a catalog, a table keeps its folder under any name
+            self._load(history=False)
+
     def load(self, initial: DataType) -> None:
-        with self._translated():
-            try:
-                self._table = self._load(history=False)
-            except (exceptions.NoSuchTableError, exceptions.NoSuchNamespaceError):
-                with _CREATING, suppress(exceptions.NamespaceAlreadyExistsError):
-                    self._catalog.create_namespace(self.name.rpartition(".")[0])
-                self._catalog.create_table(self.name, iceberg_schema(initial), properties=dict(_PROPERTIES))
-                self._table = self._load(history=False)
-        metadata, given = self._table.metadata, self._table.io.properties.items()
+        if (table := self._find(history=False)) is None:
+            with translated(self.name):
+                self.binding.check(
+                    str(create_table(self._catalog, self.name, iceberg_schema(initial)).metadata.table_uuid)
+                )
+        self._table = table or self._load(history=False)
+        metadata, storage = self._table.metadata, storage_of(self._table)
         if metadata.format_version != 2:
             raise OptionError(
                 f"the table {self.name} has format version {metadata.format_version}, not 2; use a new table"
@@ -108,14 +136,25 @@ class IcebergFormat(TableFormat):
         for field in metadata.spec().fields:
             if isinstance(field.transform, UnknownTransform):
                 raise OptionError(f"the partition field {field.name} of {self.name} has an unknown transform; drop it")
-        settings = {key: each for key, each in given if isinstance(each, str | int) and not key.startswith(VERSION_KEY)}
-        if (self.storage.location, self.storage.properties) != (location := metadata.location.rstrip("/"), settings):
-            self.storage = Storage(location, settings)
+        for name in _MAX_AGE, MAX_REF_AGE, TableProperties.MIN_SNAPSHOTS_TO_KEEP:
+            if not metadata.properties.get(name, "0").removeprefix("+").isdecimal():
+                raise OptionError(f"the property {name} of {self.name} is not a whole number; correct it")
+        if (self.storage.location, self.storage.properties) != (storage.location, storage.properties):
+            self.storage = storage
         self.schema = arrow_schema(metadata.schema())
-        self.row, self.version = column_type(pa.struct(self.schema)), int(metadata.properties.get(VERSION_KEY, 0))
+        self.row, self.version = checked_row(self.schema, self.name), int(metadata.properties.get(VERSION_KEY, 0))
         self.retention = int(metadata.properties.get(_MAX_AGE, TableProperties.MAX_SNAPSHOT_AGE_MS_DEFAULT)) / 1000
-        self.deletes_files = metadata.properties.get("gc.enabled", "").lower() != "false"
+        self.deletes_files = metadata.properties.get("gc.enabled", "true").lower() == "true"  # as Java reads it
         self._listed: dict[DataFile, tuple[manifest.DataFile, set[manifest.DataFile]]] | None = None
+
+    def other_tables(self) -> list[str]:
+        """A table that was only created has no other files, and a lost race to create this one leaves such a file."""
+        known = self._table.metadata_location, *(each.metadata_file for each in self._table.metadata.metadata_log)
+        listed = {path for path in self.storage.listing(METADATA) if ".metadata.json" in path and "/00000-" not in path}
+        paths = sorted(listed.difference(map(self.storage.relative, known)))
+        tables = ((path, self._tables.get(path) or table_of(self.storage, path)) for path in paths)
+        self._tables = {path: found for path, found in tables if found}
+        return list({found: path for path, found in self._tables.items() if found != self.binding.identity}.values())
 
     def checkpoint(self) -> Checkpoint:
         metadata, current = self._table.metadata, self._table.current_snapshot()
@@ -219,7 +258,7 @@ class IcebergFormat(TableFormat):
 
     def set_retention(self, seconds: float, *, replace: bool) -> None:
         if replace or _MAX_AGE not in self._table.properties:
-            with self._translated(), self._table.transaction() as change:
+            with translated(self.name), self._table.transaction() as change:
                 change.set_properties({_MAX_AGE: str(max(1, round(seconds * 1000)))})
 
     def marking(self, version: int, files: Iterable[DataFile]) -> Marking:
@@ -263,7 +302,8 @@ class IcebergFormat(TableFormat):
             } - needed:
                 snapshot.delete_data_file(each)
         last = {VERSION_KEY: commit.version, STATE_KEY: commit.state, SEQUENCE_KEY: self._next.next_sequence_number()}
-        with self._translated():
+        self.confirm()
+        with translated(self.name):
             snapshot.commit()
             self._change.set_properties({key: str(value) for key, value in last.items()}).commit_transaction()
 
@@ -282,29 +322,56 @@ class IcebergFormat(TableFormat):
         if table.metadata.current_snapshot_id != self._table.metadata.current_snapshot_id:
             yield paths  # the next cleaning checks whether that was a rollback
             return
+        listed = f"{EXPIRED}.{self.binding.identity}" if self.other_tables() else EXPIRED
         with suppress(FileNotFoundError, ValueError):
-            paths.update(json.loads(self.storage.read(EXPIRED)))
+            paths.update(json.loads(self.storage.read(listed)))
+        if refs := expired_refs(table.metadata, time.time() * 1000):
+            self._update(table, [update.RemoveSnapshotRefUpdate(ref_name=name) for name in refs])
         if expired := expired_snapshots(table.metadata, time.time() * 1000, self.retention * 1000, streamed=streamed):
-            gone = [each for each in table.snapshots() if each.snapshot_id in expired]
-            paths.update(self.storage.relative(each.manifest_list) for each in gone)
-            current = self._manifests([table.current_snapshot()])
-            paths.update(*(self._paths(each) for path, each in self._manifests(gone).items() if path not in current))
-            self.storage.write(EXPIRED, json.dumps(sorted(paths)).encode())
-            with self._translated():
-                table._do_commit((update.RemoveSnapshotsUpdate(snapshot_ids=list(expired)),), _requirements(table))
-        self._remaining = table.snapshots()
+            paths |= self._files_of(table, expired)
+            self.storage.write(listed, json.dumps(sorted(paths)).encode())
+            if isinstance(self._catalog, RestCatalog):  # a server of Iceberg 1.8.1 takes one snapshot per update
+                self._update(table, [update.RemoveSnapshotsUpdate(snapshot_ids=[each]) for each in expired])
+            else:
+                self._update(table, [Expiry(snapshot_ids=list(expired))])
+        self._remaining = table.metadata
         self._held = held_since(table.metadata, time.time() * 1000, self.retention * 1000)
         try:
             yield paths
+            outside = set(filter(is_absolute, paths))
+            self._outside = sorted(path for path in outside and self.unused(outside) if self.storage.info(path).is_file)
         finally:
             self._remaining = None
-        self.storage.delete([EXPIRED] if paths else [])
+        if self._outside:
+            self.storage.write(listed, json.dumps(self._outside).encode())
+        elif paths:
+            self.storage.delete([listed])
+
+    def _files_of(self, table: Table, snapshots: set[int]) -> set[str]:
+        """Return the files that some snapshots name, apart from those in the current one's manifests."""
+        gone = [each for each in table.snapshots() if each.snapshot_id in snapshots]
+        paths = {self.storage.relative(each.manifest_list) for each in gone}
+        paths.update(map(self.storage.relative, statistics_files(table.metadata)))
+        current = self._manifests([table.current_snapshot()])
+        return paths.union(*(self._paths(each) for path, each in self._manifests(gone).items() if path not in current))
+
+    def _update(self, table: Table, updates: Sequence[update.TableUpdate]) -> None:
+        refs = table.metadata.refs.items()
+        unchanged = (update.AssertRefSnapshotId(ref=name, snapshot_id=ref.snapshot_id) for name, ref in refs)
+        with translated(self.name):
+            table._do_commit(tuple(updates), (update.AssertTableUUID(uuid=table.metadata.table_uuid), *unchanged))
+
+    def describes_removed_rows(self) -> bool:
+        return any(map(describes_removed_rows, self._manifests([self._table.current_snapshot()]).values()))
 
     def holders(self, seconds: float) -> list[str]:
         if not self.deletes_files:
             return ["the property gc.enabled is false; unset it"]
         cutoff = (time.time() - seconds) * 1000
-        return [f"{name} keeps an old snapshot; remove it" for name, since in self._held.items() if since < cutoff]
+        found = [f"{name} keeps an old snapshot; remove it" for name, since in self._held.items() if since < cutoff]
+        return found + [
+            f"the expired file {path} is outside the table's folder; delete it" for path in self._outside[:1]
+        ]
 
     def _paths(self, source: manifest.ManifestFile) -> list[str]:
         if (path := source.manifest_path) in self._named:
@@ -315,26 +382,13 @@ class IcebergFormat(TableFormat):
         ]
 
     def unused(self, paths: set[str]) -> set[str]:
-        few, versions = origins(self._remaining or self._load(history=True).snapshots())
+        metadata = self._remaining or self._load(history=True).metadata
+        few, versions = origins(metadata.snapshots)
         manifests = self._manifests([*few, self._table.current_snapshot()])
         self._named = {path: self._paths(each) for path, each in manifests.items()}
         rest = paths.difference((self.storage.relative(each.manifest_list) for each in few), *self._named.values())
+        rest.difference_update(map(self.storage.relative, statistics_files(metadata)))
         return {path for path in rest if version_of(path) not in versions}
-
-    @contextmanager
-    def _translated(self) -> Iterator[None]:
-        try:
-            yield
-        except (exceptions.CommitFailedException, exceptions.TableAlreadyExistsError) as error:
-            raise CommitConflictError(f"cannot commit to {self.name}: {error}") from error
-        except (
-            exceptions.CommitStateUnknownException,
-            exceptions.ServerError,
-            exceptions.ServiceUnavailableError,
-        ) as error:
-            raise ConnectionError(f"the catalog of {self.name} has failed: {error}") from error
-        except exceptions.RESTError as error:
-            raise JobError(f"table {self.name}: {error}") from error
 
 
 def _requirements(table: Table) -> tuple[update.TableRequirement, ...]:
@@ -344,16 +398,6 @@ def _requirements(table: Table) -> tuple[update.TableRequirement, ...]:
         update.AssertCurrentSchemaId(current_schema_id=table.metadata.current_schema_id),
         update.AssertDefaultSpecId(default_spec_id=table.metadata.default_spec_id),
     )
-
-
-def _catalog(catalog: str, table: str) -> Catalog:
-    if "." not in table or "/" in table:
-        raise OptionError(f"name the table in the catalog {catalog} as NAMESPACE.TABLE, not {table}")
-    try:
-        with _CREATING:
-            return load_catalog(catalog)
-    except (ValueError, exceptions.NotInstalledError, exceptions.RESTError) as error:
-        raise OptionError(f"cannot load the catalog {catalog}: {error}") from None
 
 
 def _partition(change: Transaction, wanted: Sequence[PartitionBy]) -> None:

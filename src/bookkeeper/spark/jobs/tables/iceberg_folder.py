@@ -29,7 +29,7 @@ from pyiceberg.table.update import update_table_metadata
 
 from ...errors import OptionError
 from ...files import locate, publish, sync_name
-from .iceberg_history import by_id, without_history
+from .iceberg_history import without_history
 from .layout import new_name
 
 _HISTORY = ("snapshots", "snapshot-log")
@@ -78,7 +78,8 @@ class FolderCatalog(NoopCatalog):
     def _current(self) -> tuple[int, str]:
         if self._head is not None and self._is_current(self._head):
             return self._head.number, self._head.path
-        names = (re.fullmatch(r"v(\d+)(\.gz)?\.metadata\.json", name) for name in os.listdir(self._folder))
+        listed = os.listdir(self._folder) if self._folder.exists() else []
+        names = (re.fullmatch(r"v(\d+)(\.gz)?\.metadata\.json", name) for name in listed)
         return max(((int(found[1]), str(self._folder / found[0])) for found in names if found), default=(0, ""))
 
     def create_namespace(self, *_: Any, **__: Any) -> None:
@@ -89,6 +90,7 @@ class FolderCatalog(NoopCatalog):
             raise OptionError(f"the table {self._folder.parent} belongs to a catalog; name that, and the table in it")
         plain = UNPARTITIONED_PARTITION_SPEC, UNSORTED_SORT_ORDER
         metadata = new_table_metadata(schema, *plain, str(self._folder.parent), options["properties"])
+        self._folder.mkdir(parents=True, exist_ok=True)
         self._write([metadata.model_dump_json().encode()], "")
         return self.load_table(identifier)
 
@@ -99,7 +101,6 @@ class FolderCatalog(NoopCatalog):
     def load_head(self, identifier: Any) -> Table:
         """Load the table without its history. Its commits can add snapshots, but not remove any."""
         if self._head is None or not self._is_current(self._head):
-            self._folder.mkdir(parents=True, exist_ok=True)
             number, path = self._current()
             if not path:
                 raise NoSuchTableError(identifier)
@@ -115,14 +116,9 @@ class FolderCatalog(NoopCatalog):
 
     def commit_table(self, table: Table, requirements: Any, updates: Any) -> CommitTableResponse:  # noqa: ARG002
         base, spans = table.metadata_location, dict[str, tuple[int, int]]()
+        if self.load_head(table.name()).metadata.table_uuid != table.metadata.table_uuid:
+            raise CommitFailedException("the folder has another table")
         metadata = update_table_metadata(table.metadata, updates, metadata_location=base)
-        kept, log = by_id(metadata), table.metadata.snapshot_log
-        if gone := [each.timestamp_ms for each in log if each.snapshot_id not in kept]:
-            # Across a gap in the log, a query by time would silently get a tag's older snapshot.
-            log = [each for each in metadata.snapshot_log if each.timestamp_ms >= gone[-1]] or metadata.snapshot_log[
-                -1:
-            ]
-            metadata = metadata.model_copy(update={"snapshot_log": log})
         document = metadata.model_dump(mode="json")
         if partial := isinstance(table, _HeadTable):
             del document["snapshots"][: len(table.metadata.snapshots)]

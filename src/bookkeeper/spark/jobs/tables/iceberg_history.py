@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice, pairwise
+from typing import Any
 
-from pyiceberg.table import TableProperties
+from pyiceberg.exceptions import CommitFailedException
+from pyiceberg.table import TableProperties, update
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
 from pyiceberg.table.snapshots import Operation, Snapshot
@@ -18,6 +20,37 @@ from .layout import version_of
 
 MAX_SKIPPED = 100
 """How many old snapshots without a data change are kept for a stream that waits before them."""
+MAX_REF_AGE = "history.expire.max-ref-age-ms"
+
+
+class Expiry(update.RemoveSnapshotsUpdate):
+    """Removes snapshots as Iceberg's Java library does, in the catalogs for which PyIceberg applies the updates."""
+
+
+@update._apply_table_update.register(Expiry)
+def _expired(expiry: Expiry, base: TableMetadata, context: Any) -> TableMetadata:
+    gone = set(expiry.snapshot_ids)
+    if any(ref.snapshot_id in gone for ref in base.refs.values()) or not gone <= by_id(base).keys():
+        raise CommitFailedException("another writer has changed the snapshots")  # PyIceberg would remove a new tag
+    metadata = update._apply_table_update(update.RemoveSnapshotsUpdate(snapshot_ids=expiry.snapshot_ids), base, context)
+    # Across a gap in the log, a query by time would silently get a tag's older snapshot.
+    gap = max((place for place, each in enumerate(base.snapshot_log) if each.snapshot_id in gone), default=-1)
+    statistics = [each for each in metadata.partition_statistics if each.snapshot_id not in gone]
+    log = base.snapshot_log[gap + 1 :] or metadata.snapshot_log[-1:]
+    return metadata.model_copy(update={"snapshot_log": log, "partition_statistics": statistics})
+
+
+def statistics_files(metadata: TableMetadata) -> set[str]:
+    return {each.statistics_path for each in metadata.statistics} | {
+        each.statistics_path for each in metadata.partition_statistics
+    }
+
+
+def expired_refs(metadata: TableMetadata, now_ms: float) -> list[str]:
+    """Return the tags and branches whose snapshots are older than they may be."""
+    every, default = by_id(metadata), float(metadata.properties.get(MAX_REF_AGE, "inf"))
+    ages = ((name, now_ms - every[ref.snapshot_id].timestamp_ms) for name, ref in metadata.refs.items())
+    return [name for name, age in ages if name != MAIN_BRANCH and age > (metadata.refs[name].max_ref_age_ms or default)]
 
 
 def without_history(metadata: TableMetadata) -> TableMetadata:

@@ -45,7 +45,7 @@ from pyroaring import BitMap64
 from . import formats
 from .formats import STATE_KEY, VERSION_KEY, Commit
 from .iceberg_metrics import with_metrics
-from .layout import DATA, TableFile, new_name, new_uuid
+from .layout import DATA, TableFile, new_name, new_uuid, version_of
 from .storage import Storage
 
 MANIFEST_BYTES, MANIFESTS_TO_MERGE = 256 << 10, 32
@@ -93,6 +93,11 @@ def delete_entry(storage: Storage, target: DataFile, deletes: TableFile, count: 
     return file
 
 
+def describes_removed_rows(manifest: ManifestFile) -> bool:
+    """Return whether a manifest has values of removed files: bounds, which the job leaves out, or partitions."""
+    return bool(manifest.deleted_files_count and (manifest.partitions or not version_of(manifest.manifest_path)))
+
+
 def avro_name(name: str) -> str:
     """Escape the characters that Avro forbids in a name. PyIceberg lets letters outside ASCII pass."""
     return re.sub(r"^\d|\W", lambda found: f"_x{ord(found[0]):X}", name, flags=re.ASCII)
@@ -137,6 +142,7 @@ class RowDelta(_FastAppendFiles):
         super().__init__(operation, change, change._table.io, new_uuid(commit.version), summary)
         self._storage, self._entries, self._replaces = storage, entries, not commit.changes_data
         self._metadata, self._content = change.table_metadata, ManifestContent.DATA
+        self._erases = commit.erases
         self._corrected: dict[DataFile, DataFile] = {}
         specs = () if commit.corrected is None else self._metadata.partition_specs
         self._misnamed = {spec.spec_id for spec in specs if not all(each.name.isascii() for each in spec.fields)}
@@ -174,7 +180,8 @@ class RowDelta(_FastAppendFiles):
         changed = removed.union(self._corrected)
         for manifest in manifests:
             affected = changed and not changed.isdisjoint(entry.data_file for entry in self._entries(manifest))
-            if not affected and manifest.partition_spec_id not in self._misnamed:
+            revealing = self._erases and describes_removed_rows(manifest)
+            if not (affected or revealing or manifest.partition_spec_id in self._misnamed):
                 kept.append(manifest)
                 continue
             for entry in self._entries(manifest):

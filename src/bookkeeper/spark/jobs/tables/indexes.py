@@ -21,7 +21,7 @@ from .columns import KEY, OFFSET, PARTITION, RECORD_COLUMNS, TIMESTAMP, TXID, co
 from .formats import DataFile
 from .index_format import DamagedIndexError, IndexBuilder, IndexReader, hashes_of
 from .keys import IDENTITY, Keys
-from .layout import INDEXES, TableFile, version_of
+from .layout import TableFile, version_of
 from .ordering import SOURCE
 from .registry import connected
 from .rows import RowReader, read_parquet
@@ -45,10 +45,11 @@ class Indexes:
     reader: RowReader
     primary_key: bool
     registry: Mapping[str, str] | None
+    folder: str
 
     def path(self, file: DataFile | TableFile) -> str:
         facts = f"{file.path} {file.size} {self.primary_key} {self.registry is not None}"
-        return f"{INDEXES}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
+        return f"{self.folder}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
 
     def _name(self, file: DataFile | TableFile) -> str:
         return f"{self.path(file)} {_sample_hash()}"

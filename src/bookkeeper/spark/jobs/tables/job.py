@@ -33,10 +33,11 @@ from ...streaming.subscription import Subscription
 from ...typed import stored_type
 from ..running import dataframe_job, spark_errors
 from .columns import NO_FIELDS, RECORD_COLUMNS, column_type
+from .failures import classified, is_cluster_outage, is_transient
 from .pipeline import Pipeline
 from .plan import TablePlan, TableReport, parse_fields
 from .registry import Registry
-from .runner import TaskRunner, is_cluster_outage, is_transient
+from .runner import TaskRunner
 from .source import Source, read_options
 
 log = logging.getLogger(__name__)
@@ -152,12 +153,18 @@ class _Job:
 
                 stack.enter_context(serving(self._plan.metrics, self._measurements))
             connected = stack.enter_context(namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout))
+            stack.callback(self._close_tables)
             pool = stack.enter_context(ThreadPoolExecutor(CONCURRENT_TABLES, "bookkeeper-table"))
             stack.callback(self._run.close)
             self._run_steps(connected, pool)
+            wait([pool.submit(copy_context().run, _conclude, each) for each in self._pipelines.values()])
         if not self._plan.follow and (failures := self._failures()):
             raise failures[0]
         return self._report()
+
+    def _close_tables(self) -> None:
+        for pipeline in self._pipelines.values():
+            pipeline.close()
 
     def _run_steps(self, connected: Connected[Namespace], pool: ThreadPoolExecutor) -> None:
         running: dict[Future[float], str] = {}
@@ -187,8 +194,8 @@ class _Job:
             return
         try:
             topics = [each for each in _matching_topics(connected, self._plan) if each not in self._schedules]
-        except (BookKeeperError, OSError) as error:
-            self._discovery = self._discovery.after(error, self._timeout)
+        except Exception as error:
+            self._discovery = self._discovery.after(classified(error), self._timeout)
             if self._discovery.failed:
                 raise
             log.warning("retrying: %s", error)
@@ -210,10 +217,11 @@ class _Job:
         if name not in self._pipelines:
             self._pipelines[name] = self._pipeline(self._claim_tables(name))
         started, pipeline = time.monotonic(), self._pipelines[name]
-        before, more = pipeline.report.records, pipeline.step(connected)
-        if pipeline.report.records > before:
-            self._last_read = max(self._last_read, started)
-        pipeline.clean(now=self._stop.is_set() or not (more or self._plan.follow))
+        with pipeline.attempt():
+            before, more = pipeline.report.records, pipeline.step(connected)
+            if pipeline.report.records > before:
+                self._last_read = max(self._last_read, started)
+            pipeline.clean(last=self._stop.is_set() or not (more or self._plan.follow))
         return time.monotonic() if more else started + self._plan.interval if self._plan.follow else math.inf
 
     def _settle(self, name: str, result: Callable[[], float]) -> None:
@@ -221,9 +229,9 @@ class _Job:
         before = self._schedules[name].error
         try:
             self._schedules[name] = _Schedule(result())
-        except Exception as error:  # a table's damaged file can cause any error of a library
-            if error in self._callback_errors:
-                raise
+        except BookKeeperError as error:
+            if self._callback_errors:
+                raise self._callback_errors[0] from None
             self._record_failure(name, error)
         if self._plan.pattern and self._schedules[name].error is not before:
             if self._schedules[name].error is None:
@@ -248,14 +256,12 @@ class _Job:
     def _record_failure(self, name: str, error: Exception) -> None:
         plan = self._plan
         schedule = self._schedules[name] = self._schedules[name].after(error, self._timeout)
-        if name in self._pipelines:
-            self._pipelines[name].reset()
         if not schedule.failed:
-            log.warning("%sretrying: %s", f"topic {name}: " * plan.pattern, error)
+            is_bug = isinstance(error.__cause__, AssertionError | LookupError | TypeError | AttributeError)
+            log.warning("%sretrying: %s", f"topic {name}: " * plan.pattern, error, exc_info=is_bug)
             return
         if plan.pattern:
-            unexpected = not isinstance(error, BookKeeperError | OSError)
-            log.error("topic %s: its table has failed: %s", name, error, exc_info=unexpected)
+            log.error("topic %s: its table has failed: %s", name, error)
         if not plan.follow:
             schedule.due = math.inf
         elif is_cluster_outage(error) and self._last_read < schedule.failing_since:
@@ -294,6 +300,14 @@ class _Job:
                 except Exception as error:
                     self._callback_errors.append(error)
                     raise
+
+
+def _conclude(pipeline: Pipeline) -> None:
+    try:
+        with pipeline.attempt():
+            pipeline.conclude()
+    except BookKeeperError as error:
+        log.warning("the next run advances the subscriber, because this one has failed to: %s", error)
 
 
 def _declared(spark: SparkSession | None, schema: str | None) -> DataType:

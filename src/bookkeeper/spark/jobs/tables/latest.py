@@ -19,7 +19,7 @@ from . import layout
 from .formats import DataFile, FileLayout
 from .histories import Kind
 from .index_format import ALL_KEYS, KeyRanges
-from .layout import INDEXES, RECENT, TableFile, packed, small_file_groups, total_size, version_of
+from .layout import RECENT, TableFile, packed, small_file_groups, total_size, version_of
 from .ordering import Order, Place
 from .plan import MERGE_ON_READ
 from .source import Batch
@@ -90,7 +90,7 @@ def _find(table: Table, work: Updating, keys: int) -> list[Found]:
         each.path: table.key_ranges[each.path] for each in files.values() if each.path in table.key_ranges
     }
     doubtful = any(each.path not in known and each.size > layout.REQUEST_BYTES for each in files.values())
-    indexes = table.format.storage.listing(INDEXES) if doubtful else {}
+    indexes = table.format.storage.listing(work.indexes.folder) if doubtful else {}
     searches, size = [], total_size(file for kind, file in work.files if kind in (Kind.NEW, Kind.PENDING))
     for number, file in files.items():
         if work.truncates or work.key_ranges.overlaps(known.get(file.path, ALL_KEYS)):

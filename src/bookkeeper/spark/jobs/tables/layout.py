@@ -9,9 +9,10 @@ from typing import NamedTuple, Protocol, TypeVar
 
 DATA, STATES = "data", "_bookkeeper/state"
 STAGING, RECENT, INDEXES = "_bookkeeper/staging", "_bookkeeper/tombstones", "_bookkeeper/keys"
+CLAIMS = "_bookkeeper/tables"
 """Folders within a table. Both formats ignore those that start with an underscore."""
-FEED = "_change_data"
-"""The folder of Delta's change feed."""
+FEED, METADATA = "_change_data", "metadata"
+"""The folders of Delta's change feed and of Iceberg's metadata."""
 
 FILE_BYTES = 128 << 20
 """The input from which a task writes one file."""
@@ -21,6 +22,7 @@ REQUEST_BYTES = 32 << 10
 """The input that costs about as much as opening a file."""
 
 _NAME = re.compile(r"bk-(\d+)-[0-9a-f]{32}(?:-\d+of\d+)?(?:\.\w+)?")
+_RECORD = re.compile(r"_bookkeeper/(?:state|tables/[^/]+)/(\d+)\.json")
 _UUID_START = "b00cb00c"
 _UUID = re.compile(rf"{_UUID_START}-([0-9a-f-]{{19}})")
 
@@ -57,7 +59,7 @@ def new_uuid(version: int) -> uuid.UUID:
 
 def version_of(path: str) -> int:
     """Return the commit for which a file was written, or 0 if it is another program's."""
-    if found := _NAME.fullmatch(name := path.rpartition("/")[2]):
+    if found := _NAME.fullmatch(name := path.rpartition("/")[2]) or _RECORD.fullmatch(path):
         return int(found[1])
     return int(found[1].replace("-", ""), 16) if (found := _UUID.search(name)) else 0
 

@@ -1,16 +1,18 @@
 """Moves the records of one topic or stream into its table, a batch at a time.
 
-Each step starts from the state in the table, so a retry is the same as a restart, and needs no special handling.
+Each step starts from the state in the table. After any error, everything that was read or opened is discarded, so a
+retry is the same as a restart, except that it stays bound to the same tables.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
 from pyarrow import fs
 
@@ -23,23 +25,39 @@ from ...session import Connected
 from ...streaming.changes import report_loss
 from ...streaming.offsets import Offset
 from .batches import BatchWriter
+from .binding import Binding
+from .cleaning import Cleaner
 from .columns import NO_FIELDS, storable
 from .decoding import DEAD_LETTER
-from .erasure import forget_notes, report_delays
+from .erasure import forget_notes
+from .failures import BadAccessError, RefusalError, RegistryRefusalError, TransientError, classified
 from .formats import TableFormat
+from .layout import METADATA
 from .omission import Omission
 from .plan import LATEST, TablePlan, TableReport, parse_fields
 from .source import End, Source, read_options
+from .storage import Storage
 from .table import Table
 from .tasks import RunTasks
 
 log = logging.getLogger(__name__)
+
+_HINT = f"{METADATA}/version-hint.text"
 
 BLOCKAGE_SECONDS = 15.0
 """How often a following job looks for open transactions. It reports those that it finds twice."""
 
 CLEANING_SECONDS, CLEANING_SHARE = 60.0, 0.02
 """The least pause between two cleanings, and its share of the history, with which their cost grows."""
+
+
+class _Opened(NamedTuple):
+    """Everything that an error discards."""
+
+    table: Table
+    writer: BatchWriter
+    source: Source
+    cleaners: dict[Table, Cleaner]
 
 
 class Pipeline:
@@ -49,86 +67,122 @@ class Pipeline:
         self, plan: TablePlan, declared: DataType, run: RunTasks, on_progress: Callable[[], None], *, shared: bool
     ) -> None:
         self.plan, self.report, self.succeeded = plan, TableReport(), 0.0
-        self._reads, self._on_progress, self._cleaned = read_options(plan), on_progress, dict[Table, float]()
+        self._declared, self._run, self._shared = declared, run, shared
+        self._reads, self._on_progress = read_options(plan), on_progress
         self._end: End | None = None
         """Where a job that runs once stops."""
-        self._source: Source | None = None
+        self._opened: _Opened | None = None
+        self._connections, self._has_opened, self._checked = ExitStack(), False, 0.0
+        self._unreleased = False
         self._blockages_due, self._sightings = 0.0, dict[tuple[str, int], int]()
         self.omitted: frozenset[str] = frozenset()
         self.found_fields: frozenset[str] = frozenset()
         """The omitted fields in which a record has had a value."""
-        job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
         values = NO_FIELDS if shared else Omission(parse_fields(plan.omit)).of_type(declared)
-        values = storable(values, keep_empty=False) or NO_FIELDS
-        self._table, letters = Table(_format(plan, plan.table), plan, job, values, run), None
+        self._values = storable(values, keep_empty=False) or NO_FIELDS
+        if plan.dead_letters is not None and locate(plan.dead_letters).name == locate(plan.table).name:
+            raise OptionError("the dead letters need a table of their own")
+        self._bindings = [Binding(name) for name in (plan.table, plan.dead_letters) if name is not None]
+
+    def close(self) -> None:
+        """Make any next step start as after a restart."""
+        self._opened = None
+        self._connections.close()
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Discard everything after an error in the block, and raise one that says whether a retry may succeed."""
+        try:
+            yield
+        except Exception as raised:
+            self.close()
+            error = classified(raised, f"table {self.plan.table}: ")
+            has_worked = self.report.records if isinstance(error, RegistryRefusalError) else self._has_opened
+            if isinstance(error, RefusalError) and has_worked:
+                raise TransientError(str(error)) from raised
+            if error is raised:
+                raise
+            raise error from raised
+
+    def _open(self, connected: Connected[Namespace]) -> _Opened:
+        plan, formats = self.plan, list[TableFormat]()
+        for binding in self._bindings:
+            formats.append(_format(plan, binding))
+            self._connections.callback(formats[-1].close)
+        job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
+        table, letters = Table(formats[0], plan, job, self._values, self._run), None
         if plan.dead_letters is not None:
-            if locate(plan.dead_letters).name == locate(plan.table).name:
-                raise OptionError("the dead letters need a table of their own")
-            job = {"source": plan.source, "mode": "dead letters"}
-            letters = Table(_format(plan, plan.dead_letters), plan, job, DEAD_LETTER, run)
-        self._tables = list(filter(None, (self._table, letters)))
-        self._writer = BatchWriter(plan, declared, self._table, letters, shared)
-
-    def reset(self) -> None:
-        """Make the next step start as after a restart."""
-        self._source = None
-
-    def _start(self, connected: Connected[Namespace]) -> Source:
-        plan = self.plan
+            letters = Table(formats[1], plan, {"source": plan.source, "mode": "dead letters"}, DEAD_LETTER, self._run)
+        writer = BatchWriter(plan, self._declared, table, letters, self._shared)
+        cleaners = {each: Cleaner(each) for each in (table, letters) if each is not None}
         if self._end is None:  # also fails for a missing source, before a table is created
             self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
-        for table in self._tables:
-            table.load()
-        self._writer.decoding()
-        for table in self._tables:
-            table.discard_attempts()
-            table.configure()
-        subscriber = self._reads.source_id or self._table.state.subscriber or _subscriber(self._table.format)
+        for each in cleaners:
+            each.load()
+            each.check()
+        writer.decoding()
+        for each, cleaner in cleaners.items():
+            cleaner.discard_attempts(plan.history)
+            each.configure()
+        subscriber = self._reads.source_id or table.state.subscriber or _subscriber(table.format)
         self.report = replace(self.report, subscriber=subscriber)
         aligned = plan.debezium and plan.mode == LATEST
         source = Source(connected, self._reads, subscriber, None if plan.follow else self._end, aligned=aligned)
-        self._check_compaction(source)
-        return source
+        self._check_compaction(table, source)
+        self._has_opened, self._checked = True, time.monotonic()
+        return _Opened(table, writer, source, cleaners)
 
-    def _check_compaction(self, source: Source) -> None:
+    def _check_compaction(self, table: Table, source: Source) -> None:
         """Report what compaction has removed unread. This must precede `release`, which overwrites the evidence."""
-        if (stored := self._table.state.offset) is None:
+        if (stored := table.state.offset) is None:
             return
         if streams := source.compacted_unread(Offset.from_json(stored), only_deletions=self.plan.mode == LATEST):
-            self._table.load()
-            if self._table.state.offset == stored:  # otherwise another run has advanced the subscriber
+            table.load()
+            if table.state.offset == stored:  # otherwise another run has advanced the subscriber
                 why = "the job's subscriber was missing or ahead of the table, so compaction may have removed "
                 report_loss(self._reads, streams[0], why + "unread records or deletions; a new table avoids stale rows")
 
+    def _loaded(self, connected: Connected[Namespace]) -> _Opened:
+        if self._opened is not None:
+            self._opened.table.load()
+            if self._opened.table.rolled_back:
+                self.close()
+        if self._opened is None:
+            self._opened = self._open(connected)
+        elif time.monotonic() >= self._checked + CLEANING_SECONDS:
+            self._opened.table.check()
+            self._checked = time.monotonic()
+        return self._opened
+
     def step(self, connected: Connected[Namespace]) -> bool:
-        """Store the next batch, if there is one. Returns whether more work is ready."""
-        if self._source is None:
-            self._source = self._start(connected)
-        else:
-            self._table.load()
-            self._table.configure()
-        more, polled = self._writer.finish(), time.time()
-        source, stored = self._source, self._table.state.offset
+        """Store the next batch, if there is one. Returns whether more work is ready.
+
+        The subscriber advances only in the next step, so that a commit that is overwritten meanwhile can be repeated.
+        """
+        table, writer, source, _ = self._loaded(connected)
+        table.configure()
+        writer.forget_dead_letters()
+        more, polled, stored = writer.finish(), time.time(), table.state.offset
         reached = source.initial_offset() if stored is None else Offset.from_json(stored)
         source.release(reached)
         batch = source.next_batch(reached)
+        self._unreleased = batch is not None
         if batch is not None:
             source.release(reached.start_for(batch.end))  # subscribes to new partitions
-            self._update(lag=source.lag(reached))
-            result, reached = self._writer.store(batch, self.report.subscriber), batch.end
+            self._update(table, lag=source.lag(reached))
+            result, reached = writer.store(batch, self.report.subscriber), batch.end
             totals = {name: getattr(self.report, name) + value for name, value in result._asdict().items()}
             self.report = replace(self.report, batches=self.report.batches + 1, **totals)
-            source.release(reached)
-            more = self._writer.finish() or batch.complete_as_of is None
+            more = writer.finish() or batch.complete_as_of is None
         else:
-            forget_notes(self._table, polled if self.plan.follow or self._end is None else self._end.time)
-        self.omitted = frozenset(self._table.state.options.get("omit", ()))
-        self.found_fields = frozenset(self._table.state.checked_fields or ())
+            forget_notes(table, polled if self.plan.follow or self._end is None else self._end.time)
+        self.omitted = frozenset(table.state.options.get("omit", ()))
+        self.found_fields = frozenset(table.state.checked_fields or ())
         if time.monotonic() >= self._blockages_due if self.plan.follow else not more:
             self._report_blockages(source.blockages(reached))
         self.succeeded = time.time()
         self.report = replace(self.report, holds_retention=source.holds_retention)
-        self._update(lag=source.lag(reached))
+        self._update(table, lag=source.lag(reached))
         return more
 
     def _report_blockages(self, found: list[Blockage]) -> None:
@@ -142,33 +196,55 @@ class Pipeline:
         records = sum(each.records for each in lasting)
         self.report = replace(self.report, open_transactions=tuple(map(str, lasting)), blocked_records=records)
 
-    def _update(self, *, lag: int) -> None:
-        self.report = replace(self.report, lag=lag, files=self._table.format.file_count())
+    def _update(self, table: Table, *, lag: int) -> None:
+        self.report = replace(self.report, lag=lag, files=table.format.file_count())
         self._on_progress()
 
-    def clean(self, *, now: bool) -> None:
-        """Delete the files that have expired, `now` or if that is due."""
-        for table in self._tables:
-            pause = max(CLEANING_SECONDS, min(table.format.retention, table.format.usual_retention) * CLEANING_SHARE)
-            if now or time.monotonic() >= self._cleaned.get(table, -math.inf) + pause:
-                self._cleaned[table] = time.monotonic()
-                table.clean()
-        self.report = replace(self.report, erasure_delays=report_delays(self._table))
+    def conclude(self) -> None:
+        """Do what the last batch has left to a next step, because there will be none."""
+        if self._opened is None or not self._unreleased:
+            return
+        table, writer, source, _ = self._opened
+        table.load()
+        if not table.rolled_back and table.state.offset is not None:
+            writer.forget_dead_letters()
+            table.drop_staged()
+            source.release(Offset.from_json(table.state.offset))
+        self._unreleased = False
+
+    def clean(self, *, last: bool) -> None:
+        """Delete the files that have expired, if that is due or this was the `last` step."""
+        assert self._opened is not None
+        table, _, _, cleaners = self._opened
+        if last:
+            self.conclude()
+        for each, cleaner in cleaners.items():
+            binding, history = each.format.binding, min(each.format.retention, each.format.usual_retention)
+            if last or time.monotonic() >= binding.cleaned + max(CLEANING_SECONDS, history * CLEANING_SHARE):
+                binding.cleaned = time.monotonic()
+                cleaner.clean(last=last)
+                if each is table:
+                    self.report = replace(self.report, erasure_delays=cleaner.delays)
 
 
-def _format(plan: TablePlan, table: str) -> TableFormat:
-    if plan.catalog is None:
-        files, root = reach(table)
-        other = "metadata/version-hint.text" if plan.format == "delta" else "_delta_log"
-        if files.get_file_info(f"{root}/{other}").type != fs.FileType.NotFound:
+def _format(plan: TablePlan, binding: Binding) -> TableFormat:
+    table = binding.name
+    if plan.catalog is None and binding.identity is None:
+        try:
+            reach(table)
+        except OptionError as error:
+            raise BadAccessError(str(error)) from error
+        storage = Storage(str(locate(table)))
+        mark, others = ("_delta_log", {}) if plan.format == "iceberg" else (_HINT, storage.listing(METADATA))
+        if storage.info(mark).type != fs.FileType.NotFound or any(path.endswith(".metadata.json") for path in others):
             raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
     if plan.format == "delta":
         from .delta import DeltaFormat
 
-        return DeltaFormat(table)
+        return DeltaFormat(table, binding)
     from .iceberg import IcebergFormat
 
-    return IcebergFormat(table, plan.catalog)
+    return IcebergFormat(table, plan.catalog, binding)
 
 
 def _subscriber(table: TableFormat) -> str:

@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager, nullcontext
 from typing import Any
 
 from .... import SchemaError
-from ....errors import BookKeeperError
 from ...errors import OptionError
+from .failures import RegistryRefusalError, RegistryUnavailableError
 from .logical_types import Decoder
 
 FRAME_BYTES = 5
@@ -21,10 +21,6 @@ SCHEMA_NOT_FOUND = 40403
 _NUMBERS = ("timeout", "max.retries", "retries.wait.ms", "retries.max.wait.ms", "cache.capacity")
 _DEFAULTS = {"timeout": "30", "max.retries": "0"}
 """The job retries whole batches, so the client need not."""
-
-
-class RegistryUnavailableError(BookKeeperError):
-    """The schema registry is unreachable or overloaded. A retry may succeed."""
 
 
 class Registry:
@@ -116,8 +112,8 @@ def _translated() -> Iterator[None]:
         if status >= 500 or status in (408, 429):
             raise RegistryUnavailableError(f"the schema registry responded with status {status}") from None
         remedy = "check basic.auth.user.info" if status in (401, 403) else "check its URL"
-        raise OptionError(f"the schema registry responded with status {status}; {remedy}") from None
+        raise RegistryRefusalError(f"the schema registry responded with status {status}; {remedy}") from None
     except Exception as error:  # the client passes on the errors of whichever HTTP library it uses
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
-            raise OptionError(f"the schema registry is not trusted: {error}; check ssl.ca.location") from None
+            raise RegistryRefusalError(f"the schema registry is not trusted: {error}; check ssl.ca.location") from None
         raise RegistryUnavailableError(f"the schema registry is unreachable: {error!r}") from None

@@ -1,4 +1,4 @@
-"""Runs a batch's tasks, in the driver or on Spark, and tells their failures apart."""
+"""Runs a batch's tasks, in the driver or on Spark."""
 
 from __future__ import annotations
 
@@ -9,14 +9,20 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from ....errors import BookieRequestError, BookKeeperError
-from ...errors import JobError, OptionError, ReplicasUnavailableError, StreamLossError, is_outage
+from ....errors import BookKeeperError
+from ...errors import JobError, OptionError, StreamLossError
 from ..running import dataframe_job, is_connect, map_tasks, spark_errors
-from .formats import CommitConflictError
-from .registry import RegistryUnavailableError
+from .failures import (
+    ClusterError,
+    RefusalError,
+    RegistryUnavailableError,
+    TransientError,
+    classified,
+    is_cluster_outage,
+    is_transient,
+)
 
 log = logging.getLogger(__name__)
 
@@ -28,29 +34,6 @@ DRIVER_BYTES = 4 << 20
 SPARK_ATTEMPTS = 5
 """How often tasks are run that fail for an unknown reason, such as a killed worker."""
 _INHERITED = ("jobGroup.id", "job.description", "job.interruptOnCancel", "job.tags", "scheduler.pool")
-
-
-class _TransientError(JobError):
-    """A task has failed for a reason that may pass."""
-
-
-class _ClusterError(_TransientError):
-    """A task could not reach the bookies or the metadata store."""
-
-
-class _RegistryError(_TransientError):
-    """A task could not reach the schema registry."""
-
-
-def is_cluster_outage(error: BaseException) -> bool:
-    return isinstance(error, _ClusterError | ReplicasUnavailableError | BookieRequestError) or is_outage(error)
-
-
-def is_transient(error: BaseException) -> bool:
-    if isinstance(error, OSError):
-        return not isinstance(error, PermissionError | NotADirectoryError | FileExistsError)
-    kinds = _TransientError, CommitConflictError, RegistryUnavailableError
-    return isinstance(error, kinds) or is_cluster_outage(error)
 
 
 class TaskRunner:
@@ -73,7 +56,7 @@ class TaskRunner:
             with self._memory if size > DRIVER_BYTES else nullcontext():
                 return self._in_driver(units, work)
         if size <= DRIVER_BYTES and not self._always_spark:
-            with suppress(_RegistryError):  # perhaps only the executors can reach it
+            with suppress(RegistryUnavailableError):  # perhaps only the executors can reach it
                 return self._in_driver(units, work)
         return _results(dataframe_job(self._on_spark)(self._spark, units, work))
 
@@ -92,15 +75,22 @@ class TaskRunner:
         for remaining in reversed(range(SPARK_ATTEMPTS)):
             self._check_open()
             try:
-                with spark_errors():
-                    for name, value in self._properties.items():
-                        spark.sparkContext.setLocalProperty(name, value)
-                    return map_tasks(spark, units, partial(_attempt, work))
+                return self._map(spark, units, work)
             except JobError as error:
                 if not remaining:
-                    raise
+                    self._map(spark, [0], abs)  # a session that can run no task at all needs a restart, not a retry
+                    raise TransientError(str(error)) from error
                 log.warning("running the tasks again: %s", error)
         raise AssertionError("unreachable")
+
+    def _map(self, spark: SparkSession, units: Sequence[T], work: Callable[[T], R]) -> list[R | _Failure]:
+        try:
+            with spark_errors():
+                for name, value in self._properties.items():
+                    spark.sparkContext.setLocalProperty(name, value)
+                return map_tasks(spark, units, partial(_attempt, work))
+        except (OSError, AttributeError) as error:  # the JVM has ended, or the context was stopped
+            raise JobError(f"Spark has stopped: {error}") from error
 
 
 class _Failure(NamedTuple):
@@ -111,12 +101,14 @@ def _attempt(work: Callable[[T], R], unit: T) -> R | _Failure:
     """Run a task and return its error, which Spark would reduce to text after repeating the task in vain."""
     try:
         return work(unit)
-    except (BookKeeperError, OSError, pa.ArrowInvalid) as error:
-        if isinstance(error, RegistryUnavailableError):
-            return _Failure(_RegistryError(str(error)))
-        if is_transient(error):
-            return _Failure((_ClusterError if is_cluster_outage(error) else _TransientError)(str(error)))
-        return _Failure(error if isinstance(error, OptionError | StreamLossError) else JobError(str(error)))
+    except Exception as raised:
+        error = classified(raised)
+        if is_cluster_outage(error):
+            return _Failure(ClusterError(str(error)))
+        if not isinstance(raised, BookKeeperError | OSError):
+            log.warning("a task has failed", exc_info=True)
+        portable = isinstance(error, OptionError | StreamLossError | TransientError | RefusalError)
+        return _Failure(error if portable else JobError(str(error)))
 
 
 def _results(results: Sequence[R | _Failure]) -> list[R]:

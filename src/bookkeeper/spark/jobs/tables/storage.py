@@ -75,11 +75,11 @@ class Storage:
         files, full = self.locate(path)
         return files.get_file_info(full)
 
-    def listing(self, folder: str) -> dict[str, float]:
-        """Return the files of a folder, with their modification times."""
-        files, full = self.locate(folder)
-        found = files.get_file_info(fs.FileSelector(full, allow_not_found=True))
-        return {f"{folder}/{file.base_name}": file.mtime_ns / 1e9 for file in found if file.is_file}
+    def listing(self, folder: str, *, recursive: bool = False) -> dict[str, float]:
+        """Return the files of a folder, with their modification times. The table's own folder is ""."""
+        files, root = self.locate("")
+        found = files.get_file_info(fs.FileSelector((root + folder).rstrip("/"), True, recursive))
+        return {file.path[len(root) :]: file.mtime_ns / 1e9 for file in found if file.is_file}
 
     def delete(self, paths: Iterable[str]) -> None:
         """Delete files, except those outside the folder, which another table may share."""

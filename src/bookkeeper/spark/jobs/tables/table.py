@@ -2,8 +2,7 @@
 
 Each commit holds the state, and thus the position in the source that matches its rows, even after a rollback. A copy
 in a file outlasts the format's history. Versions only grow, and every file's name has the version for which it was
-written. An unused file of a version up to the committed one can never be committed, even by a second job, and is safe
-to delete.
+written.
 """
 
 from __future__ import annotations
@@ -13,10 +12,8 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -37,25 +34,14 @@ from .columns import (
 from .formats import Commit, DataFile, FileLayout, TableFormat
 from .index_format import KeyRange
 from .indexes import Indexes
-from .layout import (
-    DATA,
-    FEED,
-    INDEXES,
-    RECENT,
-    STAGING,
-    STATES,
-    TableFile,
-    packed,
-    small_file_groups,
-    total_size,
-    version_of,
-)
+from .layout import FEED, INDEXES, STAGING, STATES, TableFile, packed, small_file_groups, total_size, version_of
 from .naming import ICEBERG_RESERVED, PORTABLE, Naming
+from .ownership import Ownership, check_unused_folder, has_committed_files
 from .plan import APPEND, LATEST, MERGE_ON_READ, TablePlan, parse_fields
 from .rows import RowReader
 from .state import STATE, State
 from .statistics import audit
-from .tasks import ROWS, Input, RunTasks, Writing
+from .tasks import Input, RunTasks, Writing
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +66,7 @@ class Edit(NamedTuple):
     feed: Sequence[Input] = ()
     renaming: Naming | None = None
     corrected: Sequence[DataFile] | None = None
+    erases: bool = False
 
 
 class Table:
@@ -94,16 +81,15 @@ class Table:
             (PORTABLE.get(name, name) if plan.portable_names else name, RECORD_COLUMNS[name]) for name in self._record
         ]
         self._initial = struct_of([*self._naming({}, [], portable=plan.portable_names).of_type(values).fields, *own])
-        self._notices: set[str] = set()
-        self._configured = False
+        self.ownership, self._configured = Ownership(format), False
         self.state, self.values = State(job), values
         self.key_ranges: dict[str, KeyRange] = {}
         """The keys that each file can have, as far as tasks have reported them."""
 
     def notify(self, message: str) -> None:
         """Log a warning once per run."""
-        if message not in self._notices:
-            self._notices.add(message)
+        if message not in self.format.binding.notices:
+            self.format.binding.notices.add(message)
             log.warning("table %s: %s", self.format.name, message)
 
     def load(self) -> None:
@@ -111,6 +97,7 @@ class Table:
         table = self.format
         table.load(self._initial)
         self._read_checkpoint()
+        table.binding.options, table.binding.subscriber = self.state.options, self.state.subscriber
         unused = self._unused = not (self.state.offset or table.file_count())
         if unused:  # only failed attempts so far
             self.state = replace(self.state, job=self._job, audited=True)
@@ -125,17 +112,30 @@ class Table:
             texts = [path for path, kind in leaves(self.values) if kind == STRING and not path.startswith(tuple(maps))]
             self.state = replace(self.state, v=2, legacy=not unused, inferred=() if unused else texts)
 
+    def check(self) -> None:
+        """Check what a load does not: that no commit was lost, and whether another table uses the folder."""
+        table, state = self.format, self.state
+        table.check_commits(replays=self._job["mode"] in (APPEND, LATEST))
+        if not table.version and has_committed_files(table.storage):
+            self.load()  # a second job may have written them
+            if not table.version:
+                check_unused_folder(table.storage, table.name)
+        usual, named = self.indexes, (*state.tombstones, *state.pending, *state.dead_letters)
+        self.ownership.refresh([table.version, *(version_of(file.path) for file in named)])
+        if self.ownership.others and usual.folder == INDEXES and self._job["mode"] == LATEST:
+            table.storage.delete(map(usual.path, self.indexed_files()))
+
     def _read_checkpoint(self) -> None:
         table, found = self.format, self.format.checkpoint()
         if found.state is not None:
             state = STATE.decode(found.state.encode(), table.name)
         else:
             try:
-                state = self._read_state(found.version) if found.version else State(self._job)
+                state = self.read_state(found.version) if found.version else State(self._job)
             except FileNotFoundError:
                 raise JobError(f"the table {table.name} lacks {STATES}; restore that, or use a new table") from None
-        self._rolled_back = found.version != table.version
-        if self._rolled_back:
+        self.rolled_back = found.version != table.version
+        if self.rolled_back:
             self.notify("it was rolled back, so the job reads the records after that version again")
             if found.columns_state is not None:
                 rows = {name: getattr(state, name) for name in ("offset", "tombstones", "truncation", "pending")}
@@ -147,7 +147,7 @@ class Table:
             state = replace(state, dead_letters=(), spare_files=0, replaying=True, audited=None)
         self.state = state
 
-    def _read_state(self, version: int) -> State:
+    def read_state(self, version: int) -> State:
         path = f"{STATES}/{version}.json"
         return STATE.decode(self.format.storage.read(path), f"{self.format.name}/{path}")
 
@@ -186,7 +186,10 @@ class Table:
 
     @property
     def indexes(self) -> Indexes:
-        return Indexes(self.reader, self._plan.debezium, self._plan.registry)
+        return Indexes(self.reader, self._plan.debezium, self._plan.registry, self.ownership.indexes)
+
+    def indexed_files(self) -> list[DataFile | TableFile]:
+        return [*self.format.files(), *self.state.tombstones]
 
     def with_values(self, values: DataType) -> DataType:
         """Return all of the table's columns, with these value columns."""
@@ -195,7 +198,7 @@ class Table:
 
     def configure(self) -> None:
         """Apply the options that differ from those of the last run. The commit also stops a job of release 0.4.0."""
-        if self._rolled_back or not self._configured:
+        if self.rolled_back or not self._configured:
             self._apply_options()
         if not self.state.audited:
             self._correct_statistics()
@@ -232,8 +235,7 @@ class Table:
             changed |= self._changed_row_options()
         if changed.get("updates") == MERGE_ON_READ and self._job["mode"] == LATEST:
             self.format.allow_marks()
-            self.load()
-        if changed or self._rolled_back:
+        if changed or self.rolled_back:
             self._commit_options(changed)
         self._configured = True
 
@@ -329,6 +331,7 @@ class Table:
     def next_version(self, least: int = 0) -> int:
         """Return the version for an attempt to commit: the time in microseconds, so that attempts differ."""
         version = max(self.format.version + 1, time.time_ns() // 1000, least)
+        self.ownership.claim(version)
         self.format.storage.write(f"{STAGING}/{layout.attempt_name(version)}", b"", durable=False)
         return version
 
@@ -337,7 +340,7 @@ class Table:
 
     def commit(self, version: int, files: FileLayout, state: State, edit: Edit, *, changes_data: bool = True) -> None:
         """Write an edit's files, commit them with the state, and load the result. Raises `CommitConflictError`."""
-        table, old = self.format, self.state
+        table = self.format
         rewritten = (each.file for unit in edit.units for each in unit if isinstance(each.file, DataFile))
         removed = [*edit.emptied, *rewritten]
         assert not files.replaces_all or set(removed) == set(table.files())
@@ -348,11 +351,8 @@ class Table:
         marked = self._mark(version, edit.marked)
         most = max(Counter(file.partition for file in added).values(), default=0)
         text = replace(state, spare_files=state.spare_files - most).text()
-        interim = replace(
-            old, inferred=sorted({*old.inferred, *state.inferred}), untyped=sorted({*old.untyped, *state.untyped})
-        )
         table.storage.write(f"{STATES}/{version}.json", text.encode())
-        table.commit(Commit(version, text, interim.text(), added, removed, marked, changes_data, edit.corrected, feed))
+        table.commit(Commit(version, text, added, removed, marked, changes_data, edit.corrected, feed, edit.erases))
         table.storage.delete(
             [f"{STAGING}/{layout.attempt_name(version)}", *(map(indexes.path, removed) if indexes else ())]
         )
@@ -385,65 +385,16 @@ class Table:
         if units := [group for some in groups.values() for group in some]:
             self.rearrange(self.state, Edit(units))
 
-    def discard_attempts(self) -> None:
-        """Delete the files of failed attempts, so that repeated failures do not fill the storage.
-
-        They could belong to a second job. That only retries if its staged rows vanish, but it could commit the other
-        files. So an empty commit first makes that impossible.
-        """
-        staged = self.format.storage.listing(STAGING)
-        self.format.storage.delete(path for path in staged if path.endswith(ROWS))
-        if (newest := max(map(version_of, staged), default=0)) > self.format.version:
-            self.rearrange(self.state, least_version=newest + 1)
-        if staged:
-            self._sweep(set())
-            self.drop_staged()
-            if self.state.options and self._plan.history in (None, self.state.options.get("history")):
-                self.clean()  # the storage may be too full for a batch
-
     def drop_staged(self) -> None:
         """Delete the temporary files of past batches."""
-        self.format.storage.delete(self._settled(STAGING) - {file.path for file in self.state.dead_letters})
+        if paths := self.settled(STAGING).keys() - {file.path for file in self.state.dead_letters}:
+            self.format.confirm()
+            self.format.storage.delete(paths)
 
-    def clean(self) -> None:
-        """Expire the versions beyond the table's retention, and delete the files that only they named."""
-        self.load()
-        if self._rolled_back:
-            return
-        if self.format.deletes_files:
-            streamed = self._job["mode"] != LATEST and self.format.retention >= 1 and self.erase_after is None
-            with self.format.expiring(streamed=streamed) as candidates:
-                if candidates:
-                    self._sweep(candidates)
-        if self.erase_after is not None:
-            self.format.expire_log()
-        self._delete_states()
-        if indexes := self.format.storage.listing(INDEXES).keys():
-            files: list[DataFile | TableFile] = [*self.format.files(), *self.state.tombstones]
-            self.format.storage.delete(indexes - set(map(self.indexes.path, files)))
-        self.load()
-
-    def _sweep(self, candidates: set[str]) -> None:
-        if self.format.deletes_files:
-            candidates = candidates | self._settled(DATA) | self._settled(FEED) | self._settled("metadata")
-            self.format.storage.delete(self.format.unused(candidates))
-
-    def _delete_states(self) -> None:
-        """Delete the states that were replaced before the retention, and the notes that only they named."""
-        storage, cutoff = self.format.storage, time.time() - self.format.retention
-        names = {path[len(STATES) + 1 :].removesuffix(".json"): at for path, at in storage.listing(STATES).items()}
-        times = {int(name): at for name, at in names.items() if name.isdecimal() and int(name) <= self.format.version}
-        if not (expired := {old for old, new in pairwise(sorted(times)) if times[new] <= cutoff}):
-            return
-        with suppress(FileNotFoundError, JobError):  # a crash has left it incomplete, and it expires in turn
-            states = self.state, self._read_state(oldest := min(times.keys() - expired))
-            used = {file.path for state in states for file in (*state.tombstones, *state.pending)}
-            storage.delete(path for path in self._settled(RECENT) - used if version_of(path) <= oldest)
-        storage.delete(f"{STATES}/{version}.json" for version in expired)
-
-    def _settled(self, folder: str) -> set[str]:
-        """List the job's files that are either committed or never will be."""
-        return {path for path in self.format.storage.listing(folder) if 0 < version_of(path) <= self.format.version}
+    def settled(self, folder: str) -> dict[str, float]:
+        """List the job's files of this table that are either committed or never will be, with their times."""
+        found = self.format.storage.listing(folder).items()
+        return {path: at for path, at in found if self.ownership.owns(path) and version_of(path) <= self.format.version}
 
 
 def with_present_names(state: State, naming: Naming, row: DataType) -> State:
