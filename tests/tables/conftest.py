@@ -7,7 +7,7 @@ import pytest
 from pyiceberg.catalog import load_catalog
 
 import bookkeeper.sync
-from bookkeeper.spark.jobs.tables import iceberg_catalog, job
+from bookkeeper.spark.jobs.tables import exchange, iceberg_catalog, job, latest, runner, source
 from bookkeeper.spark.session import close_idle
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.tables import FORMATS, Pipeline
@@ -95,3 +95,16 @@ def quick_retries(monkeypatch):
     monkeypatch.setattr(job, "FIRST_PAUSE", 0.001)
     monkeypatch.setattr(job, "LONGEST_PAUSE", 0.01)
     monkeypatch.setattr(job, "FAILED_PAUSE", 0.01)
+
+
+@pytest.fixture
+def shard(monkeypatch):
+    """Returns a function that makes the job divide even the smallest batch, as it would a backlog on a cluster."""
+
+    def divide(parallelism):
+        monkeypatch.setattr(runner.TaskRunner, "parallelism", lambda _: parallelism)
+        monkeypatch.setattr(source, "SHARD_BYTES", 1)
+        monkeypatch.setattr(latest, "SEARCHED_KEYS", 4)
+        monkeypatch.setattr(exchange, "INLINE_BYTES", 100)
+
+    return divide

@@ -10,6 +10,7 @@ import pytest
 
 from bookkeeper.spark.errors import JobError
 from tests.support.scale import scaled
+from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, enable_feed, feed, replayed, rows
 
 OMITTED = "__debezium_unavailable_value"
@@ -154,7 +155,9 @@ def database_log(dice, count):
     return log, table
 
 
-def test_a_key_change_gets_the_values_of_an_old_key_that_was_overtaken(delta):
+@pytest.mark.parametrize("shards", [1, 8])
+def test_a_key_change_gets_the_values_of_an_old_key_that_was_overtaken(delta, shard, shards):
+    shard(shards)
     for partition, records in (
         (0, [("a", event("c", 1, body="first")), ("b", event("c", 2, body="second"))]),
         (1, [("a", event("c", 4, body="third")), ("x", event("c", 3, body=OMITTED))]),
@@ -167,7 +170,9 @@ def test_a_key_change_gets_the_values_of_an_old_key_that_was_overtaken(delta):
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, scaled(10, 200)))])
-def test_partitions_may_lag_while_the_connector_repeats_events_and_keys_move(delta, seed):
+def test_partitions_may_lag_while_the_connector_repeats_events_and_keys_move(delta, shard, seed):
+    if seed % 3:
+        shard(2 + seed % 5)
     dice = random.Random(seed)
     (log, expected), queues, at, salt = database_log(dice, 40), ([], []), 0, 0
     while at < len(log):
@@ -186,3 +191,61 @@ def test_partitions_may_lag_while_the_connector_repeats_events_and_keys_move(del
     assert dict(rows(delta.table, "decode(_key), {'a': a, 'b': b, 'n': n}")) == expected
     columns = "_key", "_partition", "_offset", "a", "b"
     assert replayed(feed(delta.table, start, *columns)) == set(delta.rows(", ".join(columns)))
+
+
+ID, DAY = {"type": "int32"}, {"type": "int32", "name": "io.debezium.time.Date"}
+AVRO_KEY = {
+    "type": "record",
+    "name": "Key",
+    "fields": [{"name": "id", "type": "long"}, {"name": "day", "type": {"type": "int", "logicalType": "date"}}],
+}
+
+
+def test_a_primary_key_has_one_row_in_every_encoding(pipeline):
+    keys = [
+        wrapped(id=(ID, 1), day=(DAY, 2)),
+        '{"id":1,"day":2}',
+        '{ "day": 2, "id": 1 }',
+        '{"schema": null, "payload": {"id": 1, "day": 2}}',
+        b"\0\0\0\0\1\2\4",
+        b'\0\0\0\0\2{"id":1,"day":2}',
+    ]
+    with SchemaRegistry() as registry:
+        registry.schemas += {"schema": json.dumps(AVRO_KEY)}, {"schema": "{}", "schemaType": "JSON"}
+        for n, key in enumerate(keys):
+            pipeline.send((key, event("u", n, n=n)))
+            assert not pipeline.run(registry=registry.url, **OPTIONS).key_warnings
+            assert pipeline.rows("n") == [(n,)]
+        pipeline.send((keys[1], event("d", 9)))
+        pipeline.run(registry=registry.url, **OPTIONS)
+    assert not pipeline.rows()
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (wrapped(id=(ID, 1)), "Struct{id=1}"),
+        ("1", '{"id":1}'),
+        (wrapped(id=(ID, 1)), '{"schema": {"type": "int32"}, "payload": 1}'),
+        (wrapped(id=({"type": "int64", "name": "io.debezium.time.Timestamp"}, 1)), '{"id":1}'),
+        ('{"id":1}', wrapped(id=({"type": "int32", "name": "io.debezium.time.Time"}, 1))),
+        (wrapped(id=({"type": "bytes"}, "AQ==")), '{"id":"AQ=="}'),
+        ('{"id":1}', b"\0\0\0\0\1\2"),
+    ],
+    ids=range(7),
+)
+def test_an_encoding_that_cannot_be_compared_stops_the_job(delta, old, new, together):
+    delta.send((old, event("c", 1, n=1)), (new, event("u", 2, n=2)))
+    with pytest.raises(JobError, match=r"the key's encoding has changed between .* start a new table"):
+        delta.run(maxRecordsPerTrigger=1 + together, **OPTIONS)
+    assert len(delta.rows()) == 1 - together
+
+
+def test_other_keys_are_compared_as_before_and_a_new_kind_is_reported(delta, caplog):
+    delta.send(('{"id":1}', {"n": 1}), ('{"id": 1}', {"n": 2}))
+    assert not delta.run(mode="latest").key_warnings
+    delta.send((wrapped(id=(ID, 1)), {"n": 3}))
+    (warning,) = delta.run(mode="latest").key_warnings
+    assert ("text or bytes and Kafka Connect's JSON" in warning, warning in caplog.text) == (True, True)
+    assert delta.rows("n") == [(1,), (2,), (3,)]

@@ -65,13 +65,15 @@ def test_a_widened_random_key_is_found_without_decoding_the_others(delta, monkey
     assert updates == "copy-on-write" or len(blocks) == 2
 
 
-def test_a_key_is_found_although_the_registry_gains_or_loses_its_schema(delta):
+@pytest.mark.parametrize("shards", [1, 16])
+def test_a_key_is_found_although_the_registry_gains_or_loses_its_schema(delta, shard, shards):
+    shard(shards)
     with SchemaRegistry() as registry:
-        for n, schemas in enumerate([[], [{"schema": '"long"'}], []]):
+        for n, schemas in enumerate([[], [{"schema": '"long"'}], [{"schema": '"long"'}], []]):
             registry.schemas[:] = schemas
-            delta.send((b"\0\0\0\0\1\2", {"n": n}))
+            delta.send(*((b"\0\0\0\0\1%c" % (2 * key), {"n": n}) for key in range(20)))
             delta.run(mode="latest", registry=registry.url)
-            assert delta.rows("n") == [(n,)]
+            assert delta.rows("n") == [(n,)] * 20
 
 
 def damage(dice, files):
@@ -84,7 +86,8 @@ def damage(dice, files):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, scaled(5, 40)))
-def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, monkeypatch, seed):
+def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, monkeypatch, shard, seed):
+    shard(1 + seed % 3)
     dice, last, hash_array = random.Random(seed), {}, index_format.hash_array
     indexes._sample_hash()  # it is cached for other tests
     monkeypatch.setattr(index_format, "hash_array", lambda *a, **k: hash_array(*a, **k) << np.uint64(60))

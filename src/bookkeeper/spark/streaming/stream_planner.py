@@ -67,6 +67,8 @@ class StreamPlanner(Planner):
         """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
         self._compaction_checked = options.source_id is not None
+        self.limits = options.limits
+        """The size of the next micro-batch."""
         self.is_read_only = False
         """Whether the profile's role has refused to store a position."""
 
@@ -258,7 +260,7 @@ class StreamPlanner(Planner):
 
     async def _limit(self, starts: Positions, ends: Positions) -> Positions:
         """Return the position at which a micro-batch must end in each stream to stay within its size limits."""
-        limits, unread = self._options.limits, self._unread(starts, ends)
+        limits, unread = self.limits, self._unread(starts, ends)
         layouts = {name: stream.layout for name, stream in unread.items()}
         admitted = share_entries(layouts, starts, ends, replace(limits, records=None))
         if len(unread) > 1 and (limits.records is not None or admitted != ends):

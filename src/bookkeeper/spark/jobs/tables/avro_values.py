@@ -25,8 +25,8 @@ _LOGICAL = {
     ("long", "timestamp-micros"): Field(DataType("timestamp")),
     ("long", "local-timestamp-millis"): Field(DataType("timestamp_ntz")),
     ("long", "local-timestamp-micros"): Field(DataType("timestamp_ntz")),
-    ("int", "time-millis"): Field(STRING, str),
-    ("long", "time-micros"): Field(STRING, str),
+    ("int", "time-millis"): Field(STRING, str, converted=True),
+    ("long", "time-micros"): Field(STRING, str, converted=True),
     ("string", "uuid"): Field(STRING, str),
 }
 
@@ -47,7 +47,7 @@ class AvroDecoder:
             self._schema = fastavro.parse_schema(given if legacy else tagged, self._named)
         self._row = self._field(self._schema, ())
         top = self._schema if isinstance(self._schema, dict) else {}
-        self._shape = Shape(self._row.kind, top.get("name", ""), '"connect.name"' in schema)
+        self._shape = Shape(self._row.kind, top.get("name", ""), '"connect.name"' in schema, self._row.converted)
         self.differs_from_legacy = tagged != given or self._shape.from_connect
 
     def __call__(self, value: bytes) -> tuple[Shape, Any]:
@@ -104,7 +104,7 @@ class AvroDecoder:
             return map_field(Field(STRING), self._field(schema["values"], within))
         if logical == "decimal" and kind in ("bytes", "fixed"):
             decimal = DataType("decimal", (), schema["precision"], schema.get("scale", 0))
-            return Field(decimal) if decimal.precision <= 38 else Field(STRING, str)
+            return Field(decimal) if decimal.precision <= 38 else Field(STRING, str, converted=True)
         return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]))
 
 

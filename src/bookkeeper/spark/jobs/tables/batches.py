@@ -31,8 +31,10 @@ from .columns import (
 from .conversions import TIMES, Targets
 from .decoding import LEGACY_NOTICE, Decoding
 from .erasure import purge_marked_rows
+from .exchange import RowNumbers
 from .failures import CommitConflictError
 from .formats import DataFile
+from .key_audit import with_keys
 from .latest import store_latest
 from .layout import TableFile, packed, total_size
 from .long_values import LongValues
@@ -57,6 +59,7 @@ class Stored(NamedTuple):
     unavailable_values: int
     doubtful_nulls: int
     schema_changes: tuple[str, ...]
+    key_warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -127,7 +130,7 @@ class BatchWriter:
         decoding = replace(self.decoding(), schemas=batch.schemas, topic=reads.topics is not None)
         version = table.next_version()
         columns, staged = self._stage(
-            Staging(table.format.storage, version, reads, decoding, plan.registry), batch.partitions
+            Staging(table.format.storage, version, reads, decoding, plan.registry, batch.shards), batch.partitions
         )
         for notice in {notice for each in staged for notice in each.notices}:
             table.notify(notice)
@@ -146,12 +149,14 @@ class BatchWriter:
         state = replace(
             state, subscriber=subscriber, offset=batch.end.to_json(), dead_letters=letters, replaying=replaying
         )
+        warnings: list[str] = []
         if plan.mode == LATEST:
+            state, warnings = with_keys(table, state, staged)
             missing = store_latest(table, batch, version, files, state, staged)
         else:
             table.commit(version, files, state, Edit(packed(Input(file) for each in staged for file in each.files)))
         records, dead = sum(each.records for each in staged), sum(each.dead_letters for each in staged)
-        return Stored(records, dead, missing, doubtful, tuple(changes(old, row)))
+        return Stored(records, dead, missing, doubtful, tuple(changes(old, row)), tuple(warnings))
 
     def _with_checked_fields(self, state: State, unchecked: frozenset[str], staged: Sequence[Staged]) -> State:
         """Remember the omitted fields that differ from the key. Raises `JobError` if one has always equalled it."""
@@ -270,7 +275,7 @@ class BatchWriter:
             raise OptionError("the last run has left dead letters undelivered; name their table again")
         target.load()
         if list(target.state.delivered) != (paths := [file.path for file in staged]):
-            storage, repeated = table.format.storage, [BitMap64()] * len(staged)
+            storage, repeated = table.format.storage, [RowNumbers()] * len(staged)
             if table.state.replaying:
                 files = target.format.files()
                 work = partial(_delivered, target.reader, files, storage)
@@ -288,7 +293,7 @@ class BatchWriter:
             self.table.rearrange(replace(self.table.state, dead_letters=()))
 
 
-def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, staged: TableFile) -> BitMap64:
+def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, staged: TableFile) -> RowNumbers:
     """Return the staged dead letters that their table has already."""
     names = [PARTITION, OFFSET, TXID]
     letters = (row for batch in read_staged(storage, staged, names) for row in batch.select(names).to_pylist())
@@ -296,4 +301,4 @@ def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, s
     stored = (
         (*row.values(),) for file in files for batch in reader.record_columns(file, names) for row in batch.to_pylist()
     )
-    return BitMap64([numbers[place] for place in stored if place in numbers])
+    return RowNumbers.of(BitMap64([numbers[place] for place in stored if place in numbers]))

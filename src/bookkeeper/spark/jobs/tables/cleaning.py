@@ -16,10 +16,9 @@ from itertools import pairwise
 
 from ...errors import JobError
 from .erasure import report_delays
-from .layout import DATA, FEED, METADATA, RECENT, STAGING, STATES, version_of
+from .layout import DATA, FEED, METADATA, RECENT, ROWS, STAGING, STATES, version_of
 from .plan import LATEST
 from .table import Edit, Table
-from .tasks import ROWS
 
 THOROUGH_SECONDS = 3600.0
 """How often a cleaning lists the table's folder and log although no version has expired."""

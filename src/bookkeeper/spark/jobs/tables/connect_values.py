@@ -61,7 +61,8 @@ class Wrappers:
         found = Wrapper(text[: payload.end()].encode(), None, None)
         with suppress(ValueError, TypeError, LookupError, AttributeError):
             field = self._field(schema)
-            found = found._replace(field=field, shape=Shape(field.kind, str(schema.get("name", "")), from_connect=True))
+            shape = Shape(field.kind, str(schema.get("name", "")), from_connect=True, converted=field.converted)
+            found = found._replace(field=field, shape=shape)
         self._known = [found, *self._known[:MAX_SCHEMAS]]
         return found
 
@@ -71,7 +72,7 @@ class Wrappers:
                 plain = struct_field({each["field"]: self._field(each) for each in schema["fields"]})
             case "array":
                 items = list_field(self._field(schema["items"]))
-                plain = Field(items.kind, lambda value: items.prepared(_only(list)(value)))
+                plain = Field(items.kind, lambda value: items.prepared(_only(list)(value)), items.converted)
             case "map":
                 plain = map_field(self._field(schema["keys"]), self._field(schema["values"]))
             case scalar:

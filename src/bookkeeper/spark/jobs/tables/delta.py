@@ -21,7 +21,6 @@ import pyarrow.parquet as pq
 from deltalake import DeltaTable, Schema
 from deltalake.exceptions import DeltaError, TableNotFoundError
 from pyarrow import fs
-from pyroaring import BitMap64
 
 from ....streams.rows.types import DataType
 from ....streams.rows.vectors import arrow_type
@@ -46,6 +45,7 @@ from .deletion_vectors import read_vector, write_vectors
 from .delta_history import CLEANED, DeltaHistory
 from .delta_log import PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
 from .delta_store import DeltaStore
+from .exchange import RowNumbers
 from .failures import CommitConflictError
 from .formats import STATE_KEY, VERSION_KEY, Checkpoint, Commit, DataFile, FileLayout, Marking, TableFormat
 from .layout import FEED, new_name
@@ -403,9 +403,9 @@ def _action(file: DataFile, partitions: Sequence[str]) -> dict[str, Any]:
 
 
 def _mark(
-    storage: Storage, version: int, partitions: Sequence[str], unit: Sequence[tuple[DataFile, BitMap64]]
+    storage: Storage, version: int, partitions: Sequence[str], unit: Sequence[tuple[DataFile, RowNumbers]]
 ) -> list[Action]:
-    vectors = write_vectors(storage, version, (file.deleted(storage) | rows for file, rows in unit))
+    vectors = write_vectors(storage, version, (file.deleted(storage) | rows.read(storage) for file, rows in unit))
     stats = (_stats(read_statistics(storage, file.path, floats=False), partitions, tight=False) for file, _ in unit)
     return [{"deletionVector": vector, "stats": each} for vector, each in zip(vectors, stats, strict=True)]
 

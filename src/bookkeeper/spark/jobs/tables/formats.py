@@ -14,6 +14,7 @@ from pyroaring import BitMap64
 from ....streams.rows.types import DataType
 from .binding import Binding
 from .columns import Path
+from .exchange import RowNumbers
 from .plan import PartitionBy
 from .statistics import Statistics, StoredBounds
 from .storage import Storage
@@ -56,7 +57,7 @@ class FileLayout(NamedTuple):
     """Whether rows that are rewritten in this way have the same columns, types and values as before."""
 
 
-Marking = Callable[[Sequence[tuple[DataFile, BitMap64]]], list[Any]]
+Marking = Callable[[Sequence[tuple[DataFile, RowNumbers]]], list[Any]]
 """A task that adds to the deleted rows of files. It writes them durably, and returns what a commit needs for each."""
 
 

@@ -18,6 +18,9 @@ from typing import Any, NamedTuple
 
 from .ordering import Order, Place
 
+LINKED_ORIGINS = r"(true|false), true\]"
+"""Matches the encoded origins that have a `linked` one."""
+
 
 class Kind(IntEnum):
     PENDING = 0

@@ -43,6 +43,7 @@ from pyiceberg.typedef import EMPTY_DICT
 from pyroaring import BitMap64
 
 from . import formats
+from .exchange import RowNumbers
 from .formats import STATE_KEY, VERSION_KEY, Commit
 from .iceberg_metrics import with_metrics
 from .layout import DATA, TableFile, new_name, new_uuid, version_of
@@ -68,12 +69,12 @@ def read_deletes(paths: Sequence[str], target: str, storage: Storage) -> BitMap6
 
 
 def write_deletes(
-    storage: Storage, version: int, uris: Mapping[str, str], unit: Sequence[tuple[formats.DataFile, BitMap64]]
+    storage: Storage, version: int, uris: Mapping[str, str], unit: Sequence[tuple[formats.DataFile, RowNumbers]]
 ) -> list[tuple[TableFile, int]]:
     """Write a durable file with all deleted rows of each data file, and count them. `uris` has the manifests' paths."""
     encoding, written = {"use_dictionary": ["file_path"], "column_encoding": {"pos": "DELTA_BINARY_PACKED"}}, []
     for file, rows in unit:
-        positions = np.asarray((file.deleted(storage) | rows).to_array(), np.int64)
+        positions = np.asarray((file.deleted(storage) | rows.read(storage)).to_array(), np.int64)
         with storage.create(path := f"{DATA}/{new_name(version)}.parquet") as sink:
             table = pa.table([pa.repeat(uris[file.path], len(positions)), positions], schema=_DELETES)
             pq.write_table(table, sink, store_schema=False, **encoding)

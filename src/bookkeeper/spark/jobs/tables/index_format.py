@@ -162,12 +162,11 @@ class IndexReader:
         """Return the rows with these sorted hashes, and rarely another."""
         self._load_directory()
         mask = _row_mask(self.rows)
-        least, greatest = hashes & ~mask, hashes | mask
-        starts = np.maximum(np.searchsorted(self._firsts, least, "right") - 1, 0)
-        blocks = _covered(starts, np.searchsorted(self._firsts, greatest, "right"))
-        entries = np.frombuffer(b"".join(self._blocks(blocks)), _WORD)
-        hits = _covered(np.searchsorted(entries, least), np.searchsorted(entries, greatest, "right"))
-        return self._rows(np.unique(entries[hits] & mask).astype(np.int64))
+        lasts = np.append(self._firsts[1:], ~np.uint64(0))[: len(self._firsts)]
+        is_needed = np.searchsorted(hashes, self._firsts & ~mask) < np.searchsorted(hashes, lasts | mask, "right")
+        entries = np.frombuffer(b"".join(self._blocks(np.flatnonzero(is_needed))), _WORD)
+        nearest = hashes[np.minimum(np.searchsorted(hashes, entries & ~mask), len(hashes) - 1)]
+        return self._rows(np.unique(entries[(nearest ^ entries) <= mask] & mask).astype(np.int64))
 
     def _rows(self, numbers: np.ndarray) -> Blocks:
         cuts = np.searchsorted(numbers, self._starts)
@@ -184,13 +183,6 @@ class IndexReader:
 
     def _decoded(self, block: bytes) -> pa.RecordBatch:
         return pa.ipc.read_record_batch(pa.decompress(block[8:], int.from_bytes(block[:8]), "zstd"), self._schema)
-
-
-def _covered(starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
-    """Return the numbers within any of these ranges, in order."""
-    starts, stops = starts[filled := starts < stops], stops[filled]
-    ends = np.bincount(stops)
-    return np.flatnonzero(np.cumsum(np.bincount(starts, minlength=len(ends)) - ends))
 
 
 def _with_identities(rows: pa.RecordBatch, identities: pa.Array) -> pa.RecordBatch:

@@ -49,6 +49,7 @@ class Indexes:
 
     def path(self, file: DataFile | TableFile) -> str:
         facts = f"{file.path} {file.size} {self.primary_key} {self.registry is not None}"
+        facts += " 2" * self.primary_key  # since release 0.7.0, plain JSON is decoded too
         return f"{self.folder}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
 
     def _name(self, file: DataFile | TableFile) -> str:
@@ -64,7 +65,7 @@ class Indexes:
     def read(self, file: DataFile | TableFile, use: Callable[[IndexReader], T]) -> T:
         """Call `use` with a file's index, and again with a new one if that is damaged."""
         storage, schema = self.reader.storage, INDEXED_RECORD if isinstance(file, DataFile) else INDEXED_NOTE
-        gap = LOCAL_GAP if storage.locate("")[0].type_name == "local" else REMOTE_GAP
+        gap = LOCAL_GAP if storage.is_local else REMOTE_GAP
         try:
             with storage.open(self.path(file)) as source:
                 return use(IndexReader(source, self._name(file), schema, gap))

@@ -35,7 +35,7 @@ from ..running import dataframe_job, spark_errors
 from .columns import NO_FIELDS, RECORD_COLUMNS, column_type
 from .failures import classified, is_cluster_outage, is_transient
 from .pipeline import Pipeline
-from .plan import TablePlan, TableReport, parse_fields
+from .plan import REPORTED_TEXTS, TablePlan, TableReport, parse_fields
 from .registry import Registry
 from .runner import TaskRunner
 from .source import Source, read_options
@@ -59,6 +59,7 @@ _TOTALS = (
     "unavailable_values",
     "doubtful_nulls",
     "blocked_records",
+    "duplicate_keys",
 )
 
 
@@ -287,7 +288,7 @@ class _Job:
         if not self._plan.pattern:
             return replace(tables[self._plan.source], seconds=seconds)
         totals: dict[str, Any] = {name: sum(getattr(each, name) for each in tables.values()) for name in _TOTALS}
-        for texts in "schema_changes", "erasure_delays", "open_transactions":
+        for texts in REPORTED_TEXTS:
             totals[texts] = tuple(f"{name}: {text}" for name, each in tables.items() for text in getattr(each, texts))
         totals["holds_retention"] = all(each.holds_retention for each in tables.values())
         return TableReport(seconds=seconds, tables=tables, **totals)

@@ -7,15 +7,17 @@ as deleted, and `erasure.py` removes them later.
 from __future__ import annotations
 
 import logging
+import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from pyroaring import BitMap64
+import numpy as np
 
-from ...errors import JobError
 from . import layout
+from .exchange import RowNumbers, pieces
 from .formats import DataFile, FileLayout
 from .histories import Kind
 from .index_format import ALL_KEYS, KeyRanges
@@ -26,7 +28,7 @@ from .source import Batch
 from .state import State
 from .table import Edit, Table
 from .tasks import Input, Staged
-from .updates import Found, Resolved, Updating, merge_notes
+from .updates import DROPPED, OUTCOMES, Found, Resolved, Search, Updating, merge_notes
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +37,8 @@ NOTE_SECONDS = 86_400
 MAX_MARKED_SHARE = 0.25
 SEARCH_BYTES = 1024
 """The input that costs about as much as searching an index for one key."""
+SEARCHED_KEYS = 4 << 20
+"""The keys for which one task searches. It has their hashes in memory, and decodes each block of rows that has one."""
 COSTLY_BYTES = 16 << 20
 """The size of the files that a batch can rewrite for few of their rows before the job suggests merge-on-read."""
 
@@ -43,81 +47,132 @@ def store_latest(
     table: Table, batch: Batch, version: int, files: FileLayout, state: State, staged: Sequence[Staged]
 ) -> int:
     """Replace the rows of the staged keys. Returns the number of omitted values that the table did not have."""
-    order, state = Order(batch.growths), _with_existing_notes(table, _with_key_columns(table, state, staged))
-    truncation = _last_truncation(order, state.truncation, staged)
-    # Only after reading to the end is it certain that no older record is still to come.
-    horizon = 0 if batch.complete_as_of is None else int((batch.complete_as_of - NOTE_SECONDS) * 1e6)
-    new, stored = [file for each in staged for file in each.files], table.format.files()
-    kinds: Mapping[Kind, Sequence[DataFile | TableFile]] = {
-        Kind.STORED: stored, Kind.NOTE: state.tombstones, Kind.PENDING: state.pending, Kind.NEW: new,
-    }  # fmt: skip
-    every = [(kind, file) for kind, some in kinds.items() for file in some]
-    numbers = {file: number for number, (_, file) in enumerate(every)}
-    ranges = KeyRanges([ALL_KEYS] if state.pending else [one for each in staged for one in each.key_ranges])
-    work = Updating(
-        table.reader, version, files.schema, every, order, truncation, truncation != state.truncation, ranges,
-        table.indexes, horizon, table.format.has_feed,
-    )  # fmt: skip
-    found = _find(table, work, sum(each.records for each in staged))
-    matches = [file for each in found for file in each.files]
-    patches = state.pending or any(any(each.long_values.fields.values()) for each in staged)
-    holders = [stored[number] for each in found for number in each.deleted] if patches else []
-    (resolved,) = table.run([matches], work.resolve, total_size(matches, new, state.pending, holders))
-    edit = _removals(table, stored, found, resolved.dropped)
+    state = _with_existing_notes(table, state)
+    work = _updating(table, batch, version, files, state, staged)
+    every, found = [file for _, file in work.files], _find(table, work, sum(each.records for each in staged))
+    deleted = {number: facts for each in found for number, facts in each.deleted.items()}
+    new = [file for each in staged for file in each.files]
+    holders = [every[number] for number in deleted] if state.pending or work.omits else []
+    matches = [each.versions for each in found]
+    size = total_size(matches, new, state.pending, holders)
+    resolved = table.run(range(work.shards), partial(work.resolve, matches), size)
+    if linked := [piece for each in resolved for piece in each.linked]:
+        resolved += table.run([linked], work.resolve_linked, size)
+    outcomes, patched = _outcomes(resolved), [pair for each in resolved for pair in each.patched]
+    dropped = {number: rows.pop(DROPPED) for number, rows in outcomes.items() if DROPPED in rows}
+    edit = _removals(table, table.format.files(), deleted, dropped)
     if table.format.has_feed and (edit.units or edit.emptied or edit.marked):
-        edit = edit._replace(feed=_feed([*numbers, *resolved.patched], found, resolved))
-    added = packed([*(Input(file, resolved.dropped.get(numbers[file])) for file in new), *map(Input, resolved.patched)])
-    notes = _merged_notes(table, version, horizon, [*state.tombstones, *resolved.notes])
-    state = replace(state, tombstones=notes, pending=resolved.pending, truncation=truncation)
+        truncated = [(every[number], {"delete": rows}) for number, (rows, _, _) in deleted.items() if rows.total]
+        changed = [*truncated, *((every[number], rows) for number, rows in outcomes.items() if rows), *patched]
+        edit = edit._replace(feed=[Input(file, changes=rows) for file, rows in changed])
+    kept = (Input(file, dropped.get(number, RowNumbers())) for number, file in enumerate(new, len(every) - len(new)))
+    added = packed([*kept, *(Input(file) for file, _ in patched)])
+    notes = [*state.tombstones, *(file for each in resolved for file in each.notes)]
+    notes, pending = _merged_notes(table, version, work.horizon, notes), [f for each in resolved for f in each.pending]
+    state = replace(state, tombstones=notes, pending=pending, truncation=work.truncation)
     table.commit(version, files, state, edit._replace(units=[*edit.units, *added]))
-    for column, count in resolved.missing.items():
+    missing = sum((each.missing for each in resolved), Counter[str]())
+    for column, count in missing.items():
         log.warning(
             "table %s: Debezium omitted the column %s of %d rows, and there is no earlier value, so it is null; "
             "unless that arrives late, take a new snapshot", table.format.name, column, count,
         )  # fmt: skip
-    return resolved.missing.total()
+    return missing.total()
 
 
-class _Search(NamedTuple):
+def _updating(
+    table: Table, batch: Batch, version: int, files: FileLayout, state: State, staged: Sequence[Staged]
+) -> Updating:
+    order, keys = Order(batch.growths), [each.keys for each in staged if each.keys is not None]
+    truncation = _last_truncation(order, state.truncation, staged)
+    kinds: Mapping[Kind, Sequence[DataFile | TableFile]] = {
+        Kind.STORED: table.format.files(), Kind.NOTE: state.tombstones, Kind.PENDING: state.pending,
+        Kind.NEW: [file for each in staged for file in each.files],
+    }  # fmt: skip
+    return Updating(
+        table.reader,
+        version,
+        files.schema,
+        [(kind, file) for kind, some in kinds.items() for file in some],
+        order,
+        truncation,
+        truncates=truncation != state.truncation,
+        key_ranges=KeyRanges([ALL_KEYS] if state.pending else [one for each in keys for one in each.ranges]),
+        indexes=table.indexes,
+        # Only after reading to the end is it certain that no older record is still to come.
+        horizon=0 if batch.complete_as_of is None else int((batch.complete_as_of - NOTE_SECONDS) * 1e6),
+        has_feed=table.format.has_feed,
+        shards=batch.shards,
+        hashes=[each.hashes for each in keys],
+        changes=[each.changes for each in keys],
+        omits=any(each.omits for each in keys),
+        links=bool(state.pending) or any(each.links for each in keys),
+    )
+
+
+class _Searched(NamedTuple):
     number: int
     size: int
 
 
 def _find(table: Table, work: Updating, keys: int) -> list[Found]:
-    """Search the files that may have one of a batch's keys, and remember their ranges for the next batch."""
+    """Search the files that may have one of a batch's keys, and remember their ranges for the next batch.
+
+    One task searches a file for all shards if it must read every row, to build the index or for a truncation.
+    """
     files = {number: file for number, (kind, file) in enumerate(work.files) if kind in (Kind.STORED, Kind.NOTE)}
     known = table.key_ranges = {
         each.path: table.key_ranges[each.path] for each in files.values() if each.path in table.key_ranges
     }
     doubtful = any(each.path not in known and each.size > layout.REQUEST_BYTES for each in files.values())
     indexes = table.format.storage.listing(work.indexes.folder) if doubtful else {}
-    searches, size = [], total_size(file for kind, file in work.files if kind in (Kind.NEW, Kind.PENDING))
+    scans, searches = list[_Searched](), list[_Searched]()
+    size = total_size(file for kind, file in work.files if kind in (Kind.NEW, Kind.PENDING))
     for number, file in files.items():
         if work.truncates or work.key_ranges.overlaps(known.get(file.path, ALL_KEYS)):
             whole = work.truncates or not (file.path in known or work.indexes.path(file) in indexes)
             size += layout.REQUEST_BYTES + (file.size if whole else min(file.size, keys * SEARCH_BYTES))
-            searches.append(_Search(number, layout.REQUEST_BYTES + (file.size if whole else file.size // 4)))
-    found = table.run([[each.number for each in group] for group in packed(searches)], work.find, size)
+            cost = layout.REQUEST_BYTES + (file.size if whole else file.size // 4)
+            (scans if whole and work.shards > 1 else searches).append(_Searched(number, cost))
+    step = math.ceil(work.shards / max(1, math.ceil(keys / SEARCHED_KEYS)))
+    parts = [range(start, min(start + step, work.shards)) for start in range(0, work.shards, step)]
+    limit = max(min(layout.FILE_BYTES, total_size(searches) * len(parts) // work.shards), layout.SMALL_BYTES // 8)
+    groups = [(group, part) for group in packed(searches, limit) for part in parts]
+    groups += [(group, range(work.shards)) for group in packed(scans)]
+    found = table.run([Search([each.number for each in group], part) for group, part in groups], work.find, size)
     known.update(item for each in found for item in each.key_ranges.items())
     return found
 
 
+def _outcomes(resolved: Sequence[Resolved]) -> dict[int, dict[str, RowNumbers]]:
+    """Return where the tasks have put the rows of each file, by what happens to them."""
+    counts, exchanges = np.sum([each.counts for each in resolved], axis=0), [each.rows for each in resolved]
+    found: dict[int, dict[str, RowNumbers]] = {}
+    for slot in np.flatnonzero(counts).tolist():
+        number, outcome = divmod(slot, len(OUTCOMES))
+        found.setdefault(number, {})[OUTCOMES[outcome]] = RowNumbers(tuple(pieces(exchanges, slot)), int(counts[slot]))
+    return found
+
+
 def _removals(
-    table: Table, stored: Sequence[DataFile], found: Sequence[Found], dropped: Mapping[int, BitMap64]
+    table: Table,
+    stored: Sequence[DataFile],
+    deleted: Mapping[int, tuple[RowNumbers, int, int]],
+    dropped: Mapping[int, RowNumbers],
 ) -> Edit:
     """Divide the files that lose rows into those to rewrite, to remove, and to mark."""
     chosen = table.state.options.get("updates")
     rewritten, emptied, marked, avoidable = [], [], {}, 0
-    for number, (truncated, before, count) in (item for each in found for item in each.deleted.items()):
-        if not (rows := truncated | dropped.get(number, BitMap64())):
+    for number, (truncated, before, count) in sorted(deleted.items()):
+        if not (rows := truncated.joined(dropped.get(number, RowNumbers()))).total:
             continue
-        if before + len(rows) == count:
+        if before + rows.total == count:
             emptied.append(stored[number])
         elif chosen == MERGE_ON_READ and table.format.marks_rows:
             marked[stored[number]] = rows
         else:
             rewritten.append(Input(stored[number], rows))
-            avoidable += stored[number].size * (len(rows) <= MAX_MARKED_SHARE * count)
+            avoidable += stored[number].size * (rows.total <= MAX_MARKED_SHARE * count)
     if avoidable > COSTLY_BYTES and chosen is None:
         table.notify(f"batches rewrite large files for few changed rows; --updates {MERGE_ON_READ} avoids that")
     return Edit(by_partition(rewritten), emptied, marked)
@@ -127,30 +182,11 @@ def by_partition(files: Iterable[Input]) -> list[list[Input]]:
     return packed(sorted(files, key=lambda each: repr(getattr(each.file, "partition", ()))), layout.SMALL_BYTES)
 
 
-def _feed(files: Sequence[DataFile | TableFile], found: Sequence[Found], resolved: Resolved) -> list[Input]:
-    """Return the rows that a batch changes. `files` are in the order of their numbers, with the patched rows last."""
-    truncated = [(number, {"delete": rows}) for each in found for number, (rows, _, _) in each.deleted.items() if rows]
-    return [Input(files[number], changes=rows) for number, rows in (*truncated, *resolved.changes.items())]
-
-
 def _last_truncation(order: Order, last: Place | None, staged: Sequence[Staged]) -> Place | None:
     for place in (place for each in staged for place in each.truncations):
         if last is None or order.is_truncated(last, place):
             last = place
     return last
-
-
-def _with_key_columns(table: Table, state: State, staged: Sequence[Staged]) -> State:
-    """Remember the columns of the primary key. Raises `JobError` if they change, because no stored key would match."""
-    seen = {names for each in staged for names in each.key_columns}
-    seen |= set() if state.key_columns is None else {tuple(state.key_columns)}
-    if len(seen) > 1:
-        first, second, *_ = (", ".join(names) or "one column" for names in sorted(seen))
-        raise JobError(
-            f"table {table.format.name}: the primary key has changed between ({first}) and ({second}); "
-            "start a new table with -o startingOffsets=latest, and then take a new snapshot"
-        )
-    return replace(state, key_columns=min(seen, default=None))
 
 
 def _with_existing_notes(table: Table, state: State) -> State:

@@ -14,6 +14,9 @@ CLAIMS = "_bookkeeper/tables"
 FEED, METADATA = "_change_data", "metadata"
 """The folders of Delta's change feed and of Iceberg's metadata."""
 
+ROWS = "arrow"
+"""The suffix of staged rows. Unlike staged dead letters, they are never needed after a commit."""
+
 FILE_BYTES = 128 << 20
 """The input from which a task writes one file."""
 SMALL_BYTES = 32 << 20
@@ -45,6 +48,10 @@ F = TypeVar("F", bound=_Sized)
 def new_name(version: int) -> str:
     """Return a unique name, without a suffix, for a file that the commit `version` is to add."""
     return f"bk-{version}-{uuid.uuid4().hex}"
+
+
+def staged_path(version: int, suffix: str = ROWS) -> str:
+    return f"{STAGING}/{new_name(version)}.{suffix}"
 
 
 def attempt_name(version: int) -> str:

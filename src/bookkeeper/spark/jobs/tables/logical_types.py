@@ -23,6 +23,8 @@ class Field(NamedTuple):
 
     kind: DataType
     prepare: Convert | None = None
+    converted: bool = False
+    """Whether a logical type gives some value another form than JSON without a schema has."""
 
     def prepared(self, value: Any) -> Any:
         return value if self.prepare is None or value is None else self.prepare(value)
@@ -34,6 +36,7 @@ class Shape(NamedTuple):
     kind: DataType
     name: str = ""
     from_connect: bool = False
+    converted: bool = False
 
 
 Decoder = Callable[[bytes], tuple[Shape | None, Any]]
@@ -41,7 +44,7 @@ Decoder = Callable[[bytes], tuple[Shape | None, Any]]
 
 
 def list_field(item: Field) -> Field:
-    return Field(array_of(item.kind), item.prepare and (lambda items: list(map(item.prepared, items))))
+    return Field(array_of(item.kind), item.prepare and (lambda items: list(map(item.prepared, items))), item.converted)
 
 
 def map_field(key: Field, item: Field) -> Field:
@@ -60,7 +63,8 @@ def struct_field(fields: Mapping[str, Field]) -> Field:
             raise ValueError(f"the schema has no field {min(row.keys() - fields.keys())}")
         return row | {name: each(value) for name, each in special.items() if (value := row.get(name)) is not None}
 
-    return Field(struct_of((name, field.kind) for name, field in fields.items()), prepare)
+    kind = struct_of((name, field.kind) for name, field in fields.items())
+    return Field(kind, prepare, any(field.converted for field in fields.values()))
 
 
 def logical_field(plain: Field, name: str | None, parameters: Mapping[str, str], *, key: bool) -> Field:
@@ -77,7 +81,7 @@ def logical_field(plain: Field, name: str | None, parameters: Mapping[str, str],
         found = _LOGICAL[name, plain.kind.name]
     else:
         return plain
-    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)))
+    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)), found.prepare is not None)
 
 
 def _decimal(scale: int, value: bytes | Decimal) -> Decimal:

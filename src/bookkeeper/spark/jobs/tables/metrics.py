@@ -27,6 +27,7 @@ _COUNTERS = {
 _FLAGS = {
     "failing": ("error", "1 if the last attempt has failed"),
     "erasure_delayed": ("erasure_delays", "1 if something can keep deleted rows for too long"),
+    "doubtful_keys": ("key_warnings", "1 if a key may have several rows"),
 }
 _GAUGES = {"lag_records": ("lag", "Records not in the table at the last poll"), "files": ("files", "Data files")}
 

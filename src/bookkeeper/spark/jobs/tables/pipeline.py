@@ -32,6 +32,7 @@ from .decoding import DEAD_LETTER
 from .erasure import forget_notes
 from .failures import BadAccessError, RefusalError, RegistryRefusalError, TransientError, classified
 from .formats import TableFormat
+from .key_audit import audit_keys, key_faults
 from .layout import METADATA
 from .omission import Omission
 from .plan import LATEST, TablePlan, TableReport, parse_fields
@@ -126,8 +127,14 @@ class Pipeline:
             each.configure()
         subscriber = self._reads.source_id or table.state.subscriber or _subscriber(table.format)
         self.report = replace(self.report, subscriber=subscriber)
-        aligned = plan.debezium and plan.mode == LATEST
-        source = Source(connected, self._reads, subscriber, None if plan.follow else self._end, aligned=aligned)
+        if has_primary_keys := plan.debezium and plan.mode == LATEST:
+            audit_keys(table, plan.registry)
+            faults, duplicates = tuple(key_faults(table.state)), table.state.duplicate_keys or 0
+            self.report = replace(self.report, key_warnings=faults, duplicate_keys=duplicates)
+        end = None if plan.follow else self._end
+        source = Source(
+            connected, self._reads, subscriber, end, aligned=has_primary_keys, parallelism=self._run.parallelism
+        )
         self._check_compaction(table, source)
         self._has_opened, self._checked = True, time.monotonic()
         return _Opened(table, writer, source, cleaners)
@@ -176,6 +183,8 @@ class Pipeline:
             more = writer.finish() or batch.complete_as_of is None
         else:
             forget_notes(table, polled if self.plan.follow or self._end is None else self._end.time)
+        for warning in self.report.key_warnings:
+            table.notify(warning)
         self.omitted = frozenset(table.state.options.get("omit", ()))
         self.found_fields = frozenset(table.state.checked_fields or ())
         if time.monotonic() >= self._blockages_due if self.plan.follow else not more:

@@ -15,6 +15,7 @@ APPEND, LATEST = "append", "latest"
 COPY_ON_WRITE, MERGE_ON_READ = "copy-on-write", "merge-on-read"
 EPOCH_UNITS = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
 IDENTITY = "identity"
+REPORTED_TEXTS = ("schema_changes", "erasure_delays", "open_transactions", "key_warnings")
 _PARTITION = re.compile(r"\s*(?:(year|month|day|hour)s?\s*\(\s*([^()]+?)\s*\)|([^()\s][^()]*?))\s*", re.IGNORECASE)
 _PACKAGES = {"delta": ("deltalake", "obstore", "pyroaring"), "iceberg": ("pyiceberg",)}
 _FIXED_OPTIONS = {
@@ -179,9 +180,13 @@ class TableReport:
     """Each names a transaction that keeps later records out of the table."""
     blocked_records: int = 0
     """The records that wait for those transactions. `lag` does not include them."""
+    key_warnings: tuple[str, ...] = ()
+    """Why a key may have several rows."""
+    duplicate_keys: int = 0
+    """The primary keys that had several rows when the run started."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the report as JSON values."""
         tables = {topic: each.as_dict() for topic, each in self.tables.items()}
-        lists = {name: list(getattr(self, name)) for name in ("schema_changes", "erasure_delays", "open_transactions")}
+        lists = {name: list(getattr(self, name)) for name in REPORTED_TEXTS}
         return {**asdict(self), **lists, "tables": tables}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -13,7 +13,7 @@ from pyspark.sql import SparkSession
 
 from ....errors import BookKeeperError
 from ...errors import JobError, OptionError, StreamLossError
-from ..running import dataframe_job, is_connect, map_tasks, spark_errors
+from ..running import dataframe_job, is_connect, map_tasks, parallelism, spark_errors
 from .failures import (
     ClusterError,
     RefusalError,
@@ -60,6 +60,13 @@ class TaskRunner:
                 return self._in_driver(units, work)
         return _results(dataframe_job(self._on_spark)(self._spark, units, work))
 
+    def parallelism(self) -> int:
+        """Return the session's present parallelism, which grows with its executors."""
+        if self._spark is None:
+            return 1
+        with self._spark_errors():
+            return parallelism(self._spark)
+
     def _check_open(self) -> None:
         if self._closed:
             raise JobError("the job is ending")
@@ -84,11 +91,16 @@ class TaskRunner:
         raise AssertionError("unreachable")
 
     def _map(self, spark: SparkSession, units: Sequence[T], work: Callable[[T], R]) -> list[R | _Failure]:
+        with self._spark_errors():
+            for name, value in self._properties.items():
+                spark.sparkContext.setLocalProperty(name, value)
+            return map_tasks(spark, units, partial(_attempt, work))
+
+    @contextmanager
+    def _spark_errors(self) -> Iterator[None]:
         try:
             with spark_errors():
-                for name, value in self._properties.items():
-                    spark.sparkContext.setLocalProperty(name, value)
-                return map_tasks(spark, units, partial(_attempt, work))
+                yield
         except (OSError, AttributeError) as error:  # the JVM has ended, or the context was stopped
             raise JobError(f"Spark has stopped: {error}") from error
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -29,6 +29,7 @@ from ...streaming.partitions import Partition
 from ...streaming.starting import LATEST, AtTxid, RequestedOffsets
 from ...streaming.stream_options import StreamOptions
 from ...streaming.stream_planner import StreamPlanner
+from . import layout
 from .decoding import READ_COLUMNS
 from .plan import TablePlan
 
@@ -36,10 +37,14 @@ log = logging.getLogger(__name__)
 
 VISIBILITY_SECONDS = 30.0
 """How long a single run waits for a writer to make its acknowledged records visible."""
+BATCH_BYTES, MAX_BATCH_BYTES = 512 << 20, 32 << 30
+"""The default size of a batch, and the most to which it grows for a backlog. All of it is staged, and a failure repeats
+all of it."""
+SHARD_BYTES = 32 << 20
+"""The least input for which a task of its own compares the keys."""
 _DEFAULTS = {
     "startingoffsets": "earliest",
     "failonsourcechange": "true",
-    "maxbytespertrigger": "512m",
     "targetpartitionbytes": "16m",
     "minpollinterval": "0.000001",
 }
@@ -64,6 +69,8 @@ class Batch:
     """If the batch reaches the end of the source: the time at which that was the end, in epoch seconds."""
     growths: Sequence[Sequence[int]]
     """The value of `Order.growths`."""
+    shards: int
+    """How many tasks compare its keys."""
 
 
 def estimated_size(partitions: Sequence[Partition]) -> float:
@@ -94,7 +101,9 @@ class Source:
         end: End | None = None,
         *,
         aligned: bool = False,
+        parallelism: Callable[[], int] = lambda: 1,
     ) -> None:
+        self._parallelism = parallelism
         self._aligned, self._topics = aligned, Topics(connected.client)
         self._run, self._namespace = connected.run, connected.client
         self._options = replace(options, source_id=subscriber)
@@ -134,12 +143,12 @@ class Source:
 
     def next_batch(self, start: Offset) -> Batch | None:
         """Plan the batch after an offset, or return None if there are no new records. Raises `StreamLossError`."""
-        now = time.time()
-        end = self._run(self._planner.latest_offset(start, limited=True))
+        now, explicit = time.time(), self._options.limits.bytes
+        end, last, behind = self._planned(start, explicit or BATCH_BYTES, now)
         if end == start:
             return None
-        last = self._end or End(self._available().positions, now)
-        behind = {name: at for name, at in end.positions.items() if at < last.positions.get(name, at)}
+        if behind and explicit is None and (larger := self._parallelism() * layout.FILE_BYTES) > BATCH_BYTES:
+            end, last, behind = self._planned(start, min(larger, MAX_BATCH_BYTES), now)  # a file for each core
         if behind and self._aligned and len(end.positions) > 1:
             with suppress(BookKeeperError):  # the tasks decide whether unreadable records are lost
                 end = self._run(self._align(start.start_for(end), end, behind))
@@ -149,7 +158,16 @@ class Source:
                 report_loss(self._options, name, "the first records of this new partition were deleted unread")
         # Looked up after the plan, so that the schemas have the version of every planned row.
         schemas = {name: self._run(self._namespace.schema(name)) for name in end.positions}
-        return Batch(end, partitions, schemas, None if behind else last.time, self._run(self._growths()))
+        size = min(estimated_size(partitions), len(partitions) * self._options.reads.target_partition_bytes)
+        shards = min(self._parallelism(), int(size // SHARD_BYTES)) if size >= 2 * SHARD_BYTES else 1
+        return Batch(end, partitions, schemas, None if behind else last.time, self._run(self._growths()), shards)
+
+    def _planned(self, start: Offset, limit: int, now: float) -> tuple[Offset, End, dict[str, DLSN]]:
+        """Return where a batch of this size ends, where the source does, and the partitions that are left behind."""
+        self._planner.limits = replace(self._options.limits, bytes=limit)
+        end = self._run(self._planner.latest_offset(start, limited=True))
+        last = self._end or End(self._available().positions, now)
+        return end, last, {name: at for name, at in end.positions.items() if at < last.positions.get(name, at)}
 
     async def _growths(self) -> list[list[int]]:
         topics = await self._topics.find(self._options.topics.names) if self._options.topics else []

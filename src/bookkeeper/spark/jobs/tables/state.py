@@ -54,6 +54,10 @@ class State:
     """Whether the statistics of all files are known to be true. Release 0.5.0 drops this field when it commits."""
     checked_fields: Sequence[str] | None = None
     """The omitted fields that had a value other than the key."""
+    key_kinds: Sequence[str] | None = None
+    """The kinds of all keys that were stored. Release 0.6.0 drops this field and the next when it commits."""
+    duplicate_keys: int | None = None
+    """How many primary keys had several rows at the last audit."""
 
     def text(self) -> str:
         """Encode the state with the lowest version that is safe."""
@@ -75,5 +79,7 @@ _ADDED = (
     "long_fields",
     "audited",
     "checked_fields",
+    "key_kinds",
+    "duplicate_keys",
 )
 STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=3)

@@ -40,6 +40,10 @@ class Storage:
         files, root = self._opened = self._opened or self._connect(self.location)
         return files, f"{root}/{path}"
 
+    @property
+    def is_local(self) -> bool:
+        return bool(self.locate("")[0].type_name == "local")
+
     def relative(self, uri: str) -> str:
         """Return the path of a file, whichever way another program has spelled the table's location."""
         if uri.startswith(f"{self.location}/"):

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow as pa
-from pyroaring import BitMap64
 
 from ....streams.rows.types import DataType, leaves, struct_of
 from ...errors import JobError, OptionError
@@ -31,6 +30,7 @@ from .columns import (
     STRING,
     walk,
 )
+from .exchange import RowNumbers
 from .formats import Commit, DataFile, FileLayout, TableFormat
 from .index_format import KeyRange
 from .indexes import Indexes
@@ -51,6 +51,8 @@ _UNSET = {"updates": None, "portable_names": False, "headers": False}
 _KEPT_BY_ROLLBACK = ("omit", "erase_after", "default_erase_after")
 ERASE_SECONDS = 7 * 86_400.0
 """The default of `erase_after` for a new table with merge-on-read."""
+MARKED_BYTES = 8 * layout.FILE_BYTES
+"""The size of the files in which one task marks rows."""
 SHORT_HISTORY = 900.0
 """The default history in the mode `latest`, where each version can be a copy of the table."""
 
@@ -61,7 +63,7 @@ class Edit(NamedTuple):
     units: Sequence[Sequence[Input]] = ()
     """The input of each task that writes data files. The data files among it are removed."""
     emptied: Sequence[DataFile] = ()
-    marked: Mapping[DataFile, BitMap64] = {}
+    marked: Mapping[DataFile, RowNumbers] = {}
     """The rows to mark as deleted."""
     feed: Sequence[Input] = ()
     renaming: Naming | None = None
@@ -144,7 +146,7 @@ class Table:
                 last = STATE.decode(found.last_state.encode(), table.name).options
                 kept = {name: last[name] for name in _KEPT_BY_ROLLBACK if name in last}
                 state = replace(state, options={**state.options, **kept})
-            state = replace(state, dead_letters=(), spare_files=0, replaying=True, audited=None)
+            state = replace(state, dead_letters=(), spare_files=0, replaying=True, audited=None, key_kinds=None)
         self.state = state
 
     def read_state(self, version: int) -> State:
@@ -361,10 +363,10 @@ class Table:
     def _write(self, units: Sequence[Sequence[Input]], task: Writing) -> list[DataFile]:
         return [file for some in self.run(units, task, total_size(*units)) for file in some]
 
-    def _mark(self, version: int, rows: Mapping[DataFile, BitMap64]) -> dict[DataFile, Any]:
-        units = [[(file, rows[file]) for file in group] for group in packed(rows, 32 * layout.FILE_BYTES)]
+    def _mark(self, version: int, rows: Mapping[DataFile, RowNumbers]) -> dict[DataFile, Any]:
+        units = [[(file, rows[file]) for file in group] for group in packed(rows, MARKED_BYTES)]
         size = sum(
-            layout.REQUEST_BYTES + file.marked_share * file.size / 8 + 8 * len(new) for file, new in rows.items()
+            layout.REQUEST_BYTES + file.marked_share * file.size / 8 + 8 * new.total for file, new in rows.items()
         )
         results = self.run(units, self.format.marking(version, rows), size)
         return dict(zip(rows, (each for some in results for each in some), strict=True))

@@ -17,7 +17,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
-from pyroaring import BitMap64
 
 from ....streams.rows.types import struct_of
 from ...errors import JobError
@@ -25,12 +24,13 @@ from ...streaming.partitions import Partition
 from ...streaming.stream_options import StreamOptions
 from ...streaming.tasks import read_streams
 from .columns import CHANGE_TYPE, HEADERS, HEADERS_TYPE, KEY, RECORD_COLUMNS, Columns, conformed, schema_of
-from .decoding import CHANGE, DEAD_LETTER, EVENT, VALUE, Decoding, RecordDecoder
+from .decoding import CHANGE, DEAD_LETTER, EVENT, REKEYED, UNAVAILABLE, VALUE, Decoding, RecordDecoder
+from .exchange import Exchange, RowNumbers, by_shard, shards_of
 from .formats import DataFile, FileLayout
-from .index_format import KeyRange, ranges_of
+from .index_format import KeyRange, hashes_of, ranges_of
 from .indexes import INDEXED_RECORD, RECORD, Indexes
 from .keys import IDENTITY, Keys
-from .layout import DATA, STAGING, TableFile, new_name
+from .layout import DATA, TableFile, new_name, staged_path
 from .long_values import LongValues
 from .naming import Naming
 from .ordering import Place
@@ -42,13 +42,14 @@ from .storage import Storage
 T = TypeVar("T")
 R = TypeVar("R")
 
-ROWS = "arrow"
-"""The suffix of staged rows. Unlike staged dead letters, they are never needed after a commit."""
-
 _CARRIED = KEY.upper()
 """The column in which rows carry their identities to the index. No field can have this name."""
 _PARQUET = {"store_decimal_as_integer": True, "store_schema": False, "data_page_version": "1.0"}
 """Iceberg's vectorized reader for Spark rejects the booleans in pages of version 2, which PyArrow 27 prefers."""
+
+ROW = "row"
+CHANGES = pa.unify_schemas([RECORD, CHANGE, pa.schema({IDENTITY: pa.binary(), ROW: pa.int64()})])
+"""What decides whether a staged row is the last of its key, and the row's number."""
 
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
 MAX_OPEN_FILES = 64
@@ -62,9 +63,22 @@ class RunTasks(Protocol):
 
     def __call__(self, units: Sequence[T], work: Callable[[T], R], size: float) -> list[R]: ...
 
+    def parallelism(self) -> int:
+        """Return how many tasks can run at a time."""
 
-def staged_path(version: int, suffix: str = ROWS) -> str:
-    return f"{STAGING}/{new_name(version)}.{suffix}"
+
+class StagedKeys(NamedTuple):
+    """The keys of a staged file in the mode `latest`. Both exchanges have a slot for each shard."""
+
+    hashes: Exchange
+    changes: Exchange
+    ranges: list[KeyRange]
+    kinds: set[str]
+    columns: set[tuple[str, ...]]
+    omits: bool
+    """Whether a row has values that only an earlier one can supply."""
+    links: bool
+    """Whether a row belongs to the change of a primary key."""
 
 
 class Staged(NamedTuple):
@@ -76,8 +90,7 @@ class Staged(NamedTuple):
     dead_letters: int
     dead_letter_files: list[TableFile]
     truncations: list[Place]
-    key_ranges: list[KeyRange]
-    key_columns: set[tuple[str, ...]]
+    keys: StagedKeys | None
     notices: set[str]
     long_values: LongValues
     equals_key: set[tuple[str, bool]]
@@ -92,6 +105,7 @@ class Staging:
     reads: StreamOptions
     decoding: Decoding
     registry: Mapping[str, str] | None
+    shards: int
 
     def __call__(self, unit: Partition) -> Staged:
         with connected(self.registry, legacy=self.decoding.legacy) as registry:
@@ -104,7 +118,7 @@ class Staging:
                 schema = pa.unify_schemas([schema, EVENT])
             if self.decoding.latest:
                 rows = [each.append_column(IDENTITY, keys.identities(each[KEY])) for each in rows]
-                schema = pa.unify_schemas([schema, CHANGE, pa.schema({IDENTITY: pa.binary()})])
+                schema = schema.append(pa.field(IDENTITY, pa.binary()))
         files = write_staged(self.storage, staged_path(self.version), rows, schema)
         # Dead letters are delivered after the commit, perhaps by the next run.
         path, schema = staged_path(self.version, "letters"), schema_of(struct_of([*DEAD_LETTER.fields, *own]))
@@ -118,23 +132,35 @@ class Staging:
             dead,
             letters,
             decoder.truncations,
-            ranges_of(rows, registry=self.registry is not None) if self.decoding.latest else [],
-            keys.columns,
+            self._exchanged(rows, keys) if self.decoding.latest and files else None,
             decoder.notices,
             decoder.long_values,
             decoder.equals_key,
         )
+
+    def _exchanged(self, rows: Sequence[pa.RecordBatch], keys: Keys) -> StagedKeys:
+        changes = pa.Table.from_batches([conformed(each, CHANGES) for each in rows]).combine_chunks()
+        changes = changes.set_column(len(CHANGES) - 1, ROW, pa.array(np.arange(len(changes))))
+        hashed = [hashes_of(each)[0] for each in changes.to_batches()]
+        own = np.concatenate([hashes[: len(each)] for hashes, each in zip(hashed, changes.to_batches(), strict=True)])
+        every = np.sort(np.concatenate(hashed))
+        parts = np.split(every, np.searchsorted(shards_of(every, self.shards), np.arange(1, self.shards)))
+        slots = dict(enumerate(each.tobytes() for each in parts)), by_shard(changes, own, self.shards)
+        hashes, exchanged = (Exchange.write(self.storage, self.version, each, self.shards) for each in slots)
+        ranges = ranges_of(rows, registry=self.registry is not None)
+        omits, links = changes[UNAVAILABLE].null_count < len(changes), bool(pc.any(changes[REKEYED]).as_py())
+        return StagedKeys(hashes, exchanged, ranges, keys.kinds, keys.columns, omits=omits, links=links)
 
 
 class Input(NamedTuple):
     """A data file or a staged file to write again."""
 
     file: DataFile | TableFile
-    dropped: BitMap64 | None = None
+    dropped: RowNumbers = RowNumbers()
     """The rows to omit, besides those that are marked as deleted."""
     storage: Storage | None = None
     """Where the file is, if not in the table."""
-    changes: Mapping[str, BitMap64] | None = None
+    changes: Mapping[str, RowNumbers] | None = None
     """For a change feed: the only rows to write, by their type of change."""
 
     @property
@@ -183,10 +209,11 @@ class Writing:
 
     def _selected(self, source: Input) -> Iterator[pa.RecordBatch]:
         file, reader = source.file, replace(self.reader, storage=source.storage or self.reader.storage)
-        dropped = source.dropped or BitMap64()
+        dropped = source.dropped.read(self.reader.storage)
         if isinstance(file, DataFile):
             dropped = dropped | file.deleted(reader.storage)
-        changes = {name: np.asarray(rows.to_array(), np.int64) for name, rows in (source.changes or {}).items()}
+        wanted = ((name, rows.read(reader.storage)) for name, rows in (source.changes or {}).items())
+        changes = {name: np.asarray(rows.to_array(), np.int64) for name, rows in wanted}
         identities = None
         if self.indexes is not None:
             keyed = (

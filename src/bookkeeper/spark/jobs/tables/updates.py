@@ -1,7 +1,11 @@
 """The tasks that decide, in the mode `latest`, which stored and staged rows a batch drops.
 
-`find` tasks search the indexes of the table's files, and report the rows of the batch's keys. One `resolve` task then
-compares those with the batch. Whether a dropped row is marked or its file rewritten makes no difference here.
+The batch's keys are divided into *shards* by their hashes. `find` tasks search the indexes of the table's files, and
+pass the rows of those keys to their shards. A `resolve` task for each shard then compares them with the batch. Whether
+a dropped row is marked or its file rewritten makes no difference here.
+
+A changed primary key takes values from the row of another key, which may be in another shard. So in a batch with such
+changes, the shards leave the keys that may be involved to one last task.
 
 Beside the table, *notes* remember recent deletions and source positions, so that a late record finds its place.
 """
@@ -10,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import chain, groupby
@@ -37,46 +41,64 @@ from .columns import (
     schema_of,
 )
 from .decoding import CHANGE, REKEYED, UNAVAILABLE, VALUE
+from .exchange import Exchange, Piece, RowNumbers, by_shard, pieces, read_pieces, read_rows, shards_of
 from .formats import DataFile
-from .histories import Histories, Kind, Origins, Version
+from .histories import LINKED_ORIGINS, Histories, Kind, Origins, Version
 from .index_format import Blocks, IndexReader, KeyRange, KeyRanges, hashes_of
 from .indexes import INDEXED_NOTE, NOTE, ORIGINS, SEEN, Indexes
-from .keys import IDENTITY, Keys
-from .layout import RECENT, TableFile, new_name
+from .keys import IDENTITY, Keys, as_released
+from .layout import RECENT, ROWS, TableFile, new_name, staged_path
 from .ordering import POSITION, SOURCE, Order, Place, places
 from .registry import connected
 from .rows import RowReader, read_staged, with_members, write_staged
-from .tasks import ROWS, row_groups, staged_path
+from .tasks import CHANGES, ROW, row_groups
 
-KIND, FILE, ROW = "kind", "file", "row"
+KIND, FILE = "kind", "file"
+DROPPED = "dropped"
+OUTCOMES = (DROPPED, "delete", "update_preimage", "update_postimage", "insert")
+"""What can happen to a row. All but the first are the types of a change feed."""
 PATCH_ROWS = 1024
 LATE_SECONDS, MAX_LATE_ROWS = 600, 1000
 _PENDING = pa.unify_schemas([NOTE, CHANGE, pa.schema({IDENTITY: pa.binary()})])
 _VERSION = pa.schema([*_PENDING, (KIND, pa.int8()), (FILE, pa.int32()), (ROW, pa.int64())])
 
 
+class Search(NamedTuple):
+    """The input of a `find` task."""
+
+    files: Sequence[int]
+    shards: range
+
+
 class Found(NamedTuple):
     """The result of a `find` task."""
 
-    files: list[TableFile]
-    deleted: dict[int, tuple[BitMap64, int, int]]
+    versions: Exchange
+    deleted: dict[int, tuple[RowNumbers, int, int]]
     """For each data file that may change: its truncated rows, and the numbers of its marked rows and of all rows."""
     key_ranges: dict[str, KeyRange]
     """The range of each searched file, by its path."""
 
 
 class Resolved(NamedTuple):
-    """The result of the `resolve` task."""
+    """The result of a `resolve` task."""
 
-    dropped: dict[int, BitMap64]
-    patched: list[TableFile]
-    """Staged rows that have their omitted values. They replace dropped ones."""
+    rows: Exchange
+    """A bitmap for each file and each of `OUTCOMES`, in the slot that `slot_of` names."""
+    counts: np.ndarray
+    """The rows in each slot."""
+    patched: list[tuple[TableFile, dict[str, RowNumbers]]]
+    """Staged rows that have their omitted values, and replace dropped ones, each with its rows for a change feed."""
     notes: list[TableFile]
     pending: list[TableFile]
     missing: Counter[str]
     """How many omitted values of each column were not found."""
-    changes: dict[int, dict[str, BitMap64]]
-    """For a change feed: each file's changed rows by the type of change. The patched rows have the number -1."""
+    linked: list[Piece | bytes]
+    """The versions that are left to the last task."""
+
+
+def slot_of(file: int, outcome: str) -> int:
+    return file * len(OUTCOMES) + OUTCOMES.index(outcome)
 
 
 @dataclass(frozen=True)
@@ -97,6 +119,12 @@ class Updating:
     horizon: int
     """Pending rows that were seen before this version are forgotten."""
     has_feed: bool
+    shards: int
+    hashes: Sequence[Exchange]
+    changes: Sequence[Exchange]
+    """The fields of `StagedKeys` for each new file."""
+    omits: bool
+    links: bool
 
     def _of(self, *kinds: Kind) -> Iterator[tuple[int, Any]]:
         return ((number, file) for number, (kind, file) in enumerate(self.files) if kind in kinds)
@@ -105,34 +133,47 @@ class Updating:
         own = {KIND: np.full(len(rows), self.files[number][0], np.int8), FILE: np.full(len(rows), number), ROW: numbers}
         return conformed(pa.record_batch(children_of(rows.to_struct_array()) | own), _VERSION)
 
-    def find(self, unit: Sequence[int]) -> Found:
-        """Find the batch's keys in these data files and notes."""
+    def find(self, unit: Search) -> Found:
+        """Find the keys of some shards in these data files and notes."""
         storage, indexes, found, deleted, ranges = self.reader.storage, self.indexes, list[pa.RecordBatch](), {}, {}
-        hashes = cache(self._hashes)
+        hashes = cache(partial(self._hashes, unit.shards))
         with connected(indexes.registry) as registry:
             keys = Keys(registry, primary_key=indexes.primary_key)
-            for number in unit:
+            for number in unit.files:
                 file, gone = self.files[number][1], BitMap64()
                 count, ranges[file.path], blocks = indexes.read(file, partial(self._search, hashes))
                 hits = list(blocks)
                 if isinstance(file, DataFile) and (hits or self.truncates):
                     marked = file.deleted(storage)
                     gone = marked | self._truncated_rows(file)
-                    deleted[number] = gone - marked, len(marked), count
+                    deleted[number] = RowNumbers.of(gone - marked), len(marked), count
+                excluded = np.asarray(gone.to_array(), np.int64)
                 for numbers, rows in hits:
                     if gone:
-                        live = np.array([each not in gone for each in numbers.tolist()])
+                        live = excluded[np.minimum(np.searchsorted(excluded, numbers), len(gone) - 1)] != numbers
                         numbers, rows = numbers[live], rows.filter(live)
                     if registry is not None:  # it may have gained or lost a schema
                         rows = rows.drop_columns(IDENTITY).append_column(IDENTITY, keys.identities(rows[KEY]))
                     found.append(self._versions(number, rows, numbers))
-        return Found(write_staged(storage, staged_path(self.version), found, _VERSION), deleted, ranges)
+        versions = pa.Table.from_batches(found, _VERSION)
+        slots = by_shard(versions, _identity_hashes(found if self.shards > 1 else ()), self.shards)
+        return Found(Exchange.write(storage, self.version, slots, self.shards), deleted, ranges)
 
-    def _hashes(self) -> np.ndarray:
-        files = (
-            read_staged(self.reader.storage, file, (KEY, IDENTITY)) for _, file in self._of(Kind.NEW, Kind.PENDING)
-        )
-        return np.sort(np.concatenate([hashes_of(rows)[0] for rows in chain.from_iterable(files)]))
+    def _hashes(self, shards: range) -> np.ndarray:
+        new = read_pieces(self.reader.storage, pieces(self.hashes, shards.start, shards.stop))
+        pending = np.concatenate([np.empty(0, np.uint64), *(hashes_of(rows)[0] for rows in self._pending())])
+        wanted = pending[np.isin(shards_of(pending, self.shards), shards)]
+        return np.sort(np.concatenate([wanted, *(np.frombuffer(each, np.uint64) for each in new)]))
+
+    def _pending(self) -> Iterator[pa.RecordBatch]:
+        """Yield the pending rows. Their stored identities are those of an earlier release."""
+        files = list(self._of(Kind.PENDING))
+        with connected(self.indexes.registry if files else None) as registry:
+            keys = Keys(registry, primary_key=self.indexes.primary_key)
+            for number, file in files:
+                for start, rows, _ in with_members(read_staged(self.reader.storage, file, _PENDING.names), BitMap64()):
+                    rows = rows.drop_columns(IDENTITY).append_column(IDENTITY, keys.identities(rows[KEY]))
+                    yield self._versions(number, rows, np.arange(start, start + len(rows)))
 
     def _search(self, hashes: Callable[[], np.ndarray], index: IndexReader) -> tuple[int, KeyRange, Blocks]:
         blocks = index.search(hashes()) if self.key_ranges.overlaps(index.key_range) else iter(())
@@ -153,16 +194,31 @@ class Updating:
         every = (noted.get(place[:3], place) for place in places(conformed(rows, NOTE)))
         return np.fromiter((self.order.is_truncated(place, self.truncation) for place in every), bool, len(rows))
 
-    def resolve(self, found: Sequence[TableFile]) -> Resolved:
-        """Keep the last version of each key."""
+    def resolve(self, found: Sequence[Exchange], shard: int) -> Resolved:
+        """Keep the last version of each of a shard's keys."""
         storage = self.reader.storage
-        batches = [batch for file in found for batch in read_staged(storage, file)]
-        for number, file in self._of(Kind.NEW, Kind.PENDING):
-            for start, batch, _ in with_members(read_staged(storage, file, _VERSION.names), BitMap64()):
-                batches.append(self._versions(number, batch, np.arange(start, start + len(batch))))
-        versions = pa.Table.from_batches(batches, _VERSION).combine_chunks()
-        if found:
-            versions = _without_collisions(versions)
+        stored = read_rows(storage, pieces(found, shard), _VERSION)
+        batches = [rows.filter(shards_of(_identity_hashes([rows]), self.shards) == shard) for rows in self._pending()]
+        sources = [
+            (number, pieces([each], shard)) for (number, _), each in zip(self._of(Kind.NEW), self.changes, strict=True)
+        ]
+        sources = [(number, some) for number, some in sources if some]
+        for (number, _), data in zip(sources, read_pieces(storage, [some[0] for _, some in sources]), strict=True):
+            batches += (self._versions(number, rows, rows[ROW]) for rows in read_rows(storage, [data], CHANGES))
+        versions = pa.Table.from_batches([*stored, *batches], _VERSION).combine_chunks()
+        if stored:
+            versions = _without_collisions(_without_repeats(versions) if self.indexes.registry else versions)
+        if not (self.links and self.shards > 1):
+            return self._resolved(versions, [])
+        is_linked = _linked_keys(versions)
+        linked = Exchange.write(storage, self.version, by_shard(versions.filter(is_linked), np.empty(0), 1), 1)
+        return self._resolved(versions.filter(~is_linked), pieces([linked], 0))
+
+    def resolve_linked(self, linked: Sequence[Piece | bytes]) -> Resolved:
+        versions = pa.Table.from_batches(read_rows(self.reader.storage, linked, _VERSION), _VERSION)
+        return self._resolved(versions.combine_chunks(), [])
+
+    def _resolved(self, versions: pa.Table, linked: list[Piece | bytes]) -> Resolved:
         kept, groups = _last_of_simple_keys(versions, every=self.truncation is not None)
         deleted = versions[DELETED].fill_null(False).to_numpy()
         noted = versions.filter(kept & (deleted | versions[POSITION].is_valid().to_numpy())).drop_columns(SEEN)
@@ -170,14 +226,43 @@ class Updating:
         replay = _Replay(self, versions, groups)
         kept = kept & ~deleted
         kept[replay.kept] = True
-        dropped = _rows_by_file(versions, ~kept)
-        changes = _changes(versions, kept, [each.number for each, _ in replay.patched]) if self.has_feed else {}
-        notes = write_notes(
-            self.indexes, self.version, [*noted.to_batches(), *replay.described(replay.noted).to_batches()]
-        )
+        outcomes = {DROPPED: _rows_by_file(versions, ~kept & (versions[KIND].to_numpy() >= Kind.STORED))}
+        if self.has_feed:
+            outcomes |= _changes(versions, kept, [each.number for each, _ in replay.patched])
+        feed = {name: RowNumbers.of(files.pop(-1)) for name, files in outcomes.items() if -1 in files}
+        notes = [*noted.to_batches(), *replay.described(replay.noted).to_batches()]
         patched = replay.write(replay.patched, staged_path(self.version), durable=False)
         pending = replay.write(replay.pending, f"{RECENT}/{new_name(self.version)}.{ROWS}", durable=True)
-        return Resolved(dropped, patched, notes, pending, replay.missing, changes)
+        return Resolved(
+            *self._exchanged(outcomes), [(file, feed) for file in patched],
+            write_notes(self.indexes, self.version, notes), pending, replay.missing, linked,
+        )  # fmt: skip
+
+    def _exchanged(self, outcomes: Mapping[str, Mapping[int, BitMap64]]) -> tuple[Exchange, np.ndarray]:
+        slots = {slot_of(file, name): rows for name, files in outcomes.items() for file, rows in files.items()}
+        counts = np.zeros(slot_of(len(self.files), DROPPED), np.int64)
+        counts[list(slots)] = list(map(len, slots.values()))
+        serialized = {slot: rows.serialize() for slot, rows in slots.items()}
+        return Exchange.write(self.reader.storage, self.version, serialized, len(counts)), counts
+
+
+def _identity_hashes(batches: Iterable[pa.RecordBatch]) -> np.ndarray:
+    return np.concatenate([np.empty(0, np.uint64), *(hashes_of(rows)[0][: len(rows)] for rows in batches)])
+
+
+def _without_repeats(versions: pa.Table) -> pa.Table:
+    """Keep one version of each row. A framed key has two hashes, by which two tasks can find it."""
+    _, first = np.unique(versions[FILE].to_numpy().astype(np.int64) << 40 | versions[ROW].to_numpy(), return_index=True)
+    return versions if len(first) == len(versions) else versions.take(np.sort(first))
+
+
+def _linked_keys(versions: pa.Table) -> np.ndarray:
+    """Select all versions of each key that may give values to another key, or take them from one."""
+    facts = versions[DELETED], versions[REKEYED], pc.match_substring_regex(versions[ORIGINS], LINKED_ORIGINS)
+    marked = versions[KIND].to_numpy() == Kind.PENDING
+    for each in facts:
+        marked |= each.fill_null(False).to_numpy()
+    return np.asarray(pc.is_in(versions[IDENTITY], versions[IDENTITY].filter(marked)).to_numpy())
 
 
 def _rows_by_file(versions: pa.Table, wanted: np.ndarray) -> dict[int, BitMap64]:
@@ -188,22 +273,24 @@ def _rows_by_file(versions: pa.Table, wanted: np.ndarray) -> dict[int, BitMap64]
     }
 
 
-def _changes(versions: pa.Table, kept: np.ndarray, patched: list[int]) -> dict[int, dict[str, BitMap64]]:
-    """Return the value of `Resolved.changes`. A key that both loses and gains a row is updated."""
+def _changes(versions: pa.Table, kept: np.ndarray, patched: list[int]) -> dict[str, dict[int, BitMap64]]:
+    """Return each file's rows by their type of change. A key that both loses and gains a row is updated.
+
+    The patched rows have the file number -1.
+    """
     keys, kinds = versions[IDENTITY].combine_chunks().dictionary_encode().indices.to_numpy(), versions[KIND].to_numpy()
     old, new = (kinds == Kind.STORED) & ~kept, (kinds == Kind.NEW) & kept
     loses, gains = np.isin(keys, keys[old]), np.isin(keys, np.append(keys[new], keys[patched]))
-    found: dict[int, dict[str, BitMap64]] = defaultdict(dict)
+    found: dict[str, dict[int, BitMap64]] = {}
     for name, side, wanted in (
         ("delete", old, ~gains),
         ("update_preimage", old, gains),
         ("update_postimage", new, loses),
         ("insert", new, ~loses),
     ):
-        for file, rows in _rows_by_file(versions, side & wanted).items():
-            found[file][name] = rows
+        found[name] = _rows_by_file(versions, side & wanted)
         if patched and side is new:
-            found[-1][name] = BitMap64(np.flatnonzero(wanted[patched]).tolist())
+            found[name][-1] = BitMap64(np.flatnonzero(wanted[patched]).tolist())
     return found
 
 
@@ -290,7 +377,7 @@ class _Replay:
                 recent.append((row, origins))
             elif row.seen > batch.horizon:
                 self.pending.append((row, origins))
-        if any(self._versions[name].null_count < len(self._versions) for name in (UNAVAILABLE, ORIGINS)):
+        if batch.omits or self._versions[ORIGINS].null_count < len(self._versions):
             for row, origins in (each for each in histories.overtaken if each[0].place.position is not None):
                 row.seen = row.seen if row.kind == Kind.PENDING else batch.version
                 recent.append((row, histories.linked(origins)))
@@ -352,6 +439,8 @@ class _Replay:
             for start in range(0, len(outcomes), PATCH_ROWS):
                 some = outcomes[start : start + PATCH_ROWS]
                 (rows,) = self.described(some, renewed=False).combine_chunks().to_batches()
+                if durable:
+                    rows = rows.drop_columns(IDENTITY).append_column(IDENTITY, as_released(rows[KEY], rows[IDENTITY]))
                 children = [column(some, field) for field in values]
                 rows = rows.append_column(VALUE, pa.Array.from_buffers(values, len(some), [None], children=children))
                 for name in OPTIONAL_TYPES.keys() & reader.names.keys():
