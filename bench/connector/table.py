@@ -27,7 +27,7 @@ import bookkeeper.spark
 from .. import meter
 from ..results import Figures
 from ..run import Run
-from . import session, table_batches, table_scale
+from . import session, table_backlog, table_batches, table_scale
 from .topics import RECORDS, Site
 
 SCHEMA = "`order` bigint, store string, cents bigint, trace string"
@@ -37,21 +37,22 @@ def job(site: Site, topic: str, table: Path) -> None:
     bookkeeper.spark.to_table(site.spark, site.uri, topic, str(table))
 
 
-def handwritten(site: Site, topic: str, table: Path) -> None:
-    def store(batch: DataFrame, number: int) -> None:
-        batch.write.parquet(str(table / str(number)), "overwrite")
-        files = []
-        for path in table.glob(f"{number}/*.parquet"):
-            statistics = json.dumps({"numRecords": pq.read_metadata(path).num_rows})
-            files.append(AddAction(f"{number}/{path.name}", path.stat().st_size, {}, 0, True, statistics))
-        delta = DeltaTable.create(table, schema := to_arrow_schema(batch.schema, timezone="UTC"), mode="ignore")
-        once = CommitProperties(app_transactions=[Transaction("query", number)])
-        delta.create_write_transaction(list(files), "append", schema, commit_properties=once)
+def store(table: Path, batch: DataFrame, number: int) -> None:
+    batch.write.parquet(str(table / str(number)), "overwrite")
+    files = []
+    for path in table.glob(f"{number}/*.parquet"):
+        statistics = json.dumps({"numRecords": pq.read_metadata(path).num_rows})
+        files.append(AddAction(f"{number}/{path.name}", path.stat().st_size, {}, 0, True, statistics))
+    delta = DeltaTable.create(table, schema := to_arrow_schema(batch.schema, timezone="UTC"), mode="ignore")
+    once = CommitProperties(app_transactions=[Transaction("query", number)])
+    delta.create_write_transaction(list(files), "append", schema, commit_properties=once)
 
+
+def handwritten(site: Site, topic: str, table: Path) -> None:
     position = [f"{name} as _{name}" for name in ("key", "partition", "offset", "timestamp")]
     parsed = site.follow("kafka", topic).selectExpr(f"from_json(string(value), '{SCHEMA}') as row", *position)
-    writer = parsed.select("row.*", *parsed.columns[1:]).writeStream.foreachBatch(store).trigger(availableNow=True)
-    writer.start(checkpointLocation=site.new_path()).awaitTermination()
+    writer = parsed.select("row.*", *parsed.columns[1:]).writeStream.foreachBatch(partial(store, table))
+    writer.trigger(availableNow=True).start(checkpointLocation=site.new_path()).awaitTermination()
 
 
 def check(table: Path, records: int) -> None:
@@ -99,4 +100,11 @@ def memory(run: Run) -> None:
     run.compare(f"The driver's memory for a batch of {records:,} records", sides)
 
 
-PARTS = {"CPU time": cpu, "memory": memory, **table_batches.PARTS, **table_scale.PARTS}
+PARTS = {
+    "CPU time": cpu,
+    "memory": memory,
+    **table_batches.PARTS,
+    **table_scale.PARTS,
+    "backlog": table_backlog.backlog,
+    "latency": partial(table_backlog.latency, store),
+}

@@ -52,7 +52,8 @@ def _clock(seconds: int) -> Callable[[], int]:
         return int((start + ahead) * 1000)
 
     if seconds:
-        for module in pipeline, iceberg, iceberg_snapshots:
+        cleaning = sys.modules.get("bookkeeper.spark.jobs.tables.cleaning")  # a baseline may lack it
+        for module in filter(None, (pipeline, cleaning, iceberg, iceberg_snapshots)):
             vars(module)["time"] = SimpleNamespace(time=lambda: start + ahead, monotonic=lambda: ahead)
     return advance
 
