@@ -107,9 +107,11 @@ nav:
       - docs/pipelines/postgres.md
       - docs/pipelines/table-readers.md
       - docs/pipelines/table-privacy.md
+      - docs/pipelines/table-rebuild.md
       - docs/pipelines/spark.md
       - docs/pipelines/streaming.md
       - docs/pipelines/spark-cluster.md
+      - docs/pipelines/spark-platforms.md
       - docs/pipelines/ingest.md
       - docs/pipelines/offload.md
       - docs/pipelines/export.md

@@ -156,7 +156,7 @@ def test_lowest_declared_versions(wheel, tmp_path):
 def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
     """The table formats' libraries have their lowest declared versions."""
     environment = Environment(tmp_path)
-    environment.install(f"{wheel}[delta,iceberg]", *lowest([], "delta", "iceberg"))
+    environment.install(f"{wheel}[delta,iceberg]", *lowest([], "delta-platform", "iceberg-platform"))
     command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
     source.write_text('{"id": 1}\n{"id": 2, "paid": true}\n')
     with EmbeddedCluster(3) as cluster:
@@ -164,6 +164,20 @@ def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
         for name in FORMATS:
             run(command, "spark", "to-table", "orders", name, "-f", name, cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
             assert rows(tmp_path / name, "id, paid") == [(1, None), (2, True)]
+
+
+def test_the_platform_extras_leave_pyspark_alone(wheel, tmp_path):
+    environment = Environment(tmp_path)
+    environment.install("pyspark==3.5.*")
+    environment.install(f"{wheel}[delta-platform,iceberg-platform]")
+    assert run(environment.python, "-c", "import pyspark; print(pyspark.__version__)").startswith("3.5.")
+    command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
+    source.write_text('{"id": 1}\n')
+    with EmbeddedCluster(3) as cluster:
+        run(command, "stream", "append", "orders", source, "--create", cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+        for name in FORMATS:
+            run(command, "spark", "to-table", "orders", name, "-f", name, cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+            assert rows(tmp_path / name, "id") == [(1,)]
 
 
 def test_newest_python(tmp_path):

@@ -3,17 +3,25 @@ bookies while they read. `make test-spark` does it 20 times on more data."""
 
 from __future__ import annotations
 
+import os
 import random
+import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
+from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 
 import bookkeeper.spark
+import bookkeeper.sync
 from bookkeeper.spark import read_ledgers
+from bookkeeper.spark.jobs.tables import latest, layout, runner, source
 from bookkeeper.spark.launch import spark_session
+from tests.support.tables import Pipeline, rows
 from tests.support.waiting import wait_until
 
 from .support import CHECKSUM_SQL, FULL, Killer, LiveCluster, SparkCluster, checksum, kill_one
@@ -80,3 +88,61 @@ def test_executors_and_a_bookie_killed_while_they_read(
         if not victim.running:
             cluster.restart(victim)
     assert struck >= ROUNDS, "the kills came too late: the reads were over"
+
+
+def _on_executor(work, mark, unit):
+    """Run a task, and return the process id of its executor with the result. The first that finds `mark` kills that."""
+    executor = int(Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1])
+    result = work(unit)
+    try:
+        mark.unlink()
+    except FileNotFoundError:
+        return executor, result
+    os.kill(executor, signal.SIGKILL)
+    os._exit(1)
+
+
+@pytest.mark.long
+def test_both_executors_write_a_table_which_is_exact_after_one_is_killed(
+    remote: SparkSession, executors: SparkCluster, cluster: LiveCluster, tmp_path: Path, monkeypatch
+) -> None:
+    run, stages, kills, dice, last = runner.TaskRunner.__call__, [], [], random.Random(1), {}
+
+    def observed(self, units, work, size):
+        name = getattr(getattr(work, "func", work), "__name__", type(work).__name__)
+        if not units or name in ("_mark", "merge_notes"):
+            return run(self, units, work, size)
+        wait_until(lambda: remote.sparkContext.defaultParallelism == len(executors.executors()) == 2, "two executors")
+        if name in kills:
+            kills.remove(name)
+            (tmp_path / "kill").touch()
+        found = run(self, units, partial(_on_executor, work, tmp_path / "kill"), size)
+        stages.append((name, len({executor for executor, _ in found})))
+        return [result for _, result in found]
+
+    def store():
+        for partition in 0, 1:
+            records = [(f"{partition}-{dice.randrange(30_000)}", {"n": n, "text": "x" * 50}) for n in range(20_000)]
+            for start in range(0, len(records), 2000):
+                pipeline.send(*records[start : start + 2000], partition=partition)
+            last.update((key, row["n"]) for key, row in records)
+        pipeline.run(mode="latest", retry_timeout=600, targetPartitionBytes="1m")
+        assert dict(found := rows(pipeline.table, "decode(_key), n")) == last
+        assert len(found) == len(last)
+
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])  # the executors cannot import the tests
+    monkeypatch.setattr(runner.TaskRunner, "__call__", observed)
+    monkeypatch.setattr(source, "SHARD_BYTES", 1 << 20)
+    monkeypatch.setattr(latest, "SEARCHED_KEYS", 20_000)
+    monkeypatch.setattr(layout.packed, "__defaults__", (2 << 20,))
+    uri = f"distributedlog-{cluster.uri}?namespace=/standalone"
+    with bookkeeper.sync.open_namespace(uri, create=True) as namespace:
+        pipeline = Pipeline(namespace, uri, "orders", tmp_path / "table", spark=remote)
+        store()
+        stages.clear()
+        store()
+        assert stages == [("Staging", 2), ("find", 2), ("resolve", 2), ("Writing", 2)]
+        kills += "resolve", "Writing"
+        store()
+    assert not kills
+    assert not (tmp_path / "kill").exists()

@@ -1,5 +1,6 @@
 """What a table's owner does either works, or stops the job with a message before any harm."""
 
+import re
 import shutil
 from datetime import UTC, datetime
 
@@ -239,6 +240,32 @@ def test_delta_stops_for_column_mapping_and_a_restore_by_time_until_the_remedy(d
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "delta.enableRowTracking = true",
+        "delta.enableInCommitTimestamps = true",
+        "delta.enableTypeWidening = true",
+        "delta.checkpointPolicy = 'v2'",
+        "delta.minReaderVersion = 2, delta.minWriterVersion = 6",
+    ],
+)
+def test_the_remedy_for_each_refused_delta_feature_works(delta, sql, pass_days, setting):
+    step(delta, ("a", {"n": 1}))
+    sql(f"alter table {sql.name(delta.table)} set tblproperties ({setting})")
+    with pytest.raises(OptionError, match="does not support") as refusal:
+        step(delta, ("b", {"n": 2}))
+    for feature, name in re.findall(r"DROP FEATURE ([\w-]+)|property (\S+) to supported", str(refusal.value)):
+        remedy = f"drop feature {feature}" if feature else f"set tblproperties ('{name}' = 'supported')"
+        sql(f"alter table {sql.name(delta.table)} {remedy}")
+    for _ in range(3):
+        delta.run(mode="latest", erase_after=10**6)
+        pass_days(3)
+    assert sql(f"select n from {sql.name(delta.table)} order by n")["n"].to_pylist() == [1, 2]
+    assert not (delta.table / "_delta_log" / f"{0:020}.json").exists()
+
+
+@pytest.mark.long
 def test_a_rest_catalog_supplies_the_storage_settings(iceberg, sql, tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     with s3_server(tmp_path) as (endpoint, files), rest_catalog(tmp_path, endpoint) as url:
@@ -258,4 +285,7 @@ def test_a_rest_catalog_supplies_the_storage_settings(iceberg, sql, tmp_path, mo
         assert sql(f"select * from {lake}.shop.letters")["value"].to_pylist() == [b"?"]
         stored = files.get_file_info(fs.FileSelector(f"{BUCKET}/lake/shop/orders/data", recursive=True))
         assert sum(each.is_file for each in stored) == len(sql(f"select * from {lake}.shop.orders.files"))
+        catalog.rename_table("shop.orders", "shop.kept")
+        step(iceberg, ("k3", None), portable_names=True, **options | {"dead_letters": "shop.other"})
+        assert [len(sql(f"select * from {lake}.shop.{name}")) for name in ("kept", "orders")] == [18, 18]
         catalog.close()

@@ -3,6 +3,7 @@
 import io
 import json
 import math
+import re
 
 import fastavro
 import pyarrow.parquet as pq
@@ -20,7 +21,7 @@ TEXT = {"type": "string"}
 
 
 def files_with(folder, text):
-    """Return the files that have a text in their rows, their statistics or their bytes."""
+    """Return the files that have a text in their rows, their statistics or their bytes. `|` separates several texts."""
 
     def content(path):
         data = path.read_bytes()
@@ -29,7 +30,8 @@ def files_with(folder, text):
         return data, path.suffix == ".parquet" and pq.ParquetFile(path).read().to_pylist()
 
     paths = (path for path in folder.rglob("*") if path.is_file())
-    return [path for path in paths if text in (found := str(content(path))) or text.encode().hex() in found]
+    wanted = re.compile("|".join(f"{each}|{each.encode().hex()}" for each in text.split("|")))
+    return [path for path in paths if wanted.search(str(content(path)))]
 
 
 def test_omitted_fields_reach_no_file_even_after_a_rollback(pipeline, tmp_path, caplog):

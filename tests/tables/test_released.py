@@ -1,4 +1,4 @@
-"""Tables that the code of releases 0.4.0 and 0.5.0 has written, and their jobs beside the current one."""
+"""Tables that the code of releases 0.4.0 to 0.6.0 has written, and their jobs beside the current one."""
 
 import json
 import math
@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from tests.support.tables import query, rows
 from tests.support.waiting import wait_until
 
 from .outside.shop import captured
-from .test_change_events import event
+from .test_change_events import ID, NEW_KEY, OMITTED, OPTIONS, event, wrapped
 from .test_owners import roll_back, version
 from .test_readers import history
 
@@ -46,6 +47,12 @@ def run_0_5(tmp_path_factory):
         return done.returncode and done.stderr
 
     return run
+
+
+@pytest.fixture(scope="module")
+def run_0_6(tmp_path_factory):
+    env = environment("163ea8e2", tmp_path_factory.mktemp("released"))
+    return lambda pipeline, **options: subprocess.run(pipeline.command(**options), env=env, check=True)
 
 
 def environment(commit, folder):
@@ -188,3 +195,53 @@ def test_0_5_refuses_a_table_with_an_option_that_it_would_ignore(pipeline, run_0
     if undo:
         pipeline.run(debezium=True, **undo)
         assert not run_0_5(pipeline, debezium=True)
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "latest", "updates": "merge-on-read"}], ids=["append", "merge"])
+@pytest.mark.parametrize("creator", ["0.6.0", "current"])
+def test_a_table_moves_between_this_release_and_0_6(pipeline, run_0_6, options, creator):
+    sent, versions, more = [], [], {"dead_letters": pipeline.letters, "omit": "email", "erase_after": 10**6}
+    for n in range(4):
+        keys = [b"%d" % key for key in (0, n + 1, *range(10 * n + 10, 10 * n + 19))]
+        pipeline.send(*((key, {"n": n, f"new{n}": 1, "email": "x"}) for key in keys), ("bad", b"?"))
+        sent += ((key, n) for key in keys)
+        if n == 3 and (pipeline.format == "iceberg" or not options):  # deltalake restores no deletion vectors
+            roll_back(pipeline, versions[0])
+        if n % 2 == (creator == "current"):
+            run_0_6(pipeline, **options, **more)
+        else:
+            pipeline.run(**options, **more)
+        versions.append(version(pipeline))
+        assert sorted(pipeline.rows("_key, n")) == sorted(dict(sent).items() if options else sent)
+    assert (len(rows(pipeline.letters)), "email" in query(pipeline.table).column_names) == (4, False)
+
+
+def test_the_duplicates_that_0_6_has_stored_are_reported_until_they_are_gone(pipeline, run_0_6, shard, caplog):
+    shard(3)
+    pipeline.send(*((wrapped(id=(ID, n)), event("c", n, n=n)) for n in range(5)))
+    pipeline.send(*((f'{{"id":{n}}}', event("u", 10 + n, n=10 + n)) for n in range(2)))
+    run_0_6(pipeline, **OPTIONS)
+    assert (pipeline.run(**OPTIONS).duplicate_keys, len(pipeline.rows())) == (2, 7)
+    assert "2 primary keys have several rows" in caplog.text
+    pipeline.send(('{"id":0}', event("u", 20, n=20)), (wrapped(id=(ID, 1)), event("d", 21)))
+    pipeline.run(**OPTIONS)
+    assert (pipeline.run(**OPTIONS).key_warnings, pipeline.rows("n")) == ((), [(2,), (3,), (4,), (20,)])
+
+
+def test_a_table_whose_keys_cannot_be_compared_continues_with_a_warning(delta, run_0_6):
+    delta.send((wrapped(id=(ID, 1)), event("c", 1, n=1)), ("Struct{id=1}", event("u", 2, n=2)))
+    run_0_6(delta, **OPTIONS)
+    delta.send(("Struct{id=1}", event("u", 3, n=3)))
+    (warning,) = delta.run(**OPTIONS).key_warnings
+    assert ("rows may exist twice" in warning, delta.rows("n")) == (True, [(1,), (3,)])
+
+
+@pytest.mark.parametrize("first", ["0.6.0", "current"])
+def test_half_of_a_key_change_is_completed_by_the_other_release(delta, run_0_6, first):
+    runs = [partial(run_0_6, delta, **OPTIONS), partial(delta.run, **OPTIONS)][:: 1 if first == "0.6.0" else -1]
+    delta.send(('{"id":1}', event("c", 1, body="long")))
+    delta.send(('{"id":2}', event("c", 2, body=OMITTED)), partition=1)
+    runs[0]()
+    delta.send(('{"id":1}', event("d", 2), NEW_KEY))
+    runs[1]()
+    assert delta.rows("_key, body") == [(b'{"id":2}', "long")]

@@ -196,3 +196,30 @@ def test_a_column_that_the_job_cannot_write_is_named_with_a_remedy(iceberg, kind
     owned(iceberg).update_schema().delete_column("odd").commit()
     iceberg.run(mode="latest")
     assert iceberg.rows("n") == [(2,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["append", "latest"])
+def test_a_row_that_spark_deletes_leaves_every_file(delta, sql, clock, mode):
+    delta.send(*PEOPLE)
+    options = {"mode": mode, "erase_after": 8 * DAY, "history": 3 * DAY}
+    delta.run(**options)
+    table, owner = sql.name(delta.table), DeltaOwner(delta.table)
+    sql(f"alter table {table} set tblproperties (delta.logRetentionDuration = '1 Day', delta.checkpointInterval = 2)")
+    sql(f"update {table} set n = 3 where n = 2")
+    sql(f"delete from {table} where secret = 'secret-1'")
+    assert {path.suffix for path in files_with(delta.table, "secret-1")} == {".parquet", ".json", ".crc"}
+    for day in range(1, 9):
+        clock.pass_days(0.999)
+        delta.run(**options)
+        assert day > 3 or files_with(delta.table / "data", "secret-1"), "a file has left before the history"
+    assert (files_with(delta.table, "secret-1"), delta.run(**options).erasure_delays) == ([], ())
+    assert sql(f"select n from {table}")["n"].to_pylist() == [3]
+    for text, seconds in INTERVALS.items():
+        sql(f"alter table {table} set tblproperties (delta.setTransactionRetentionDuration = '{text}')")
+        parser = "spark._jvm.org.apache.spark.sql.delta.DeltaConfigs"
+        found = sql.python(f"result = {parser}.getMilliSeconds({parser}.parseCalendarInterval(text))", text=text)
+        assert (found, seconds_of(owner.settings()["delta.setTransactionRetentionDuration"])) == (
+            1000 * seconds,
+            seconds,
+        )

@@ -86,7 +86,7 @@ def test_a_lost_commit_under_the_owners_change_stops_the_job_until_a_restore(del
     assert updated(delta) == (11, 11, 11)
 
 
-def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta):
+def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta, caplog):
     for n in 1, 2:
         delta.send_values({"n": n})
         delta.run()
@@ -96,6 +96,7 @@ def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta):
         delta.send_values({"n": n})
         delta.run()
     assert delta.rows("n") == [(1,), (2,), (3,), (4,)]
+    assert "repeat its statement" in caplog.text
 
 
 def test_overwritten_dead_letters_are_delivered_again(delta):

@@ -367,7 +367,7 @@ def to_table(
     - `follow`: keep running, with a batch every `interval` seconds. By default the job stops at the present end.
     - `history`: the seconds for which the table's earlier versions stay readable. By default a table keeps its own.
       A new one gets 15 minutes in the mode `latest`, and otherwise seven days in Delta and five in Iceberg.
-    - `retry_timeout`: the seconds for which an outage is retried. Default: five minutes; with `follow`, a day.
+    - `retry_timeout`: the seconds for which an error is retried. Default: five minutes; with `follow`, a day.
     - `updates`: `copy-on-write` rewrites the files of changed rows; `merge-on-read` marks those rows as deleted.
     - `partition_by`: columns, or the `year`, `month`, `day` or `hour` of a time, as in `"day(placed), country"`.
     - `portable_names`: use only column names that Spark's table libraries accept, and rename the others.
@@ -385,9 +385,10 @@ def to_table(
     - `stop`: an event that ends the job after its current batch.
     - `on_progress`: called with the report so far, before and after each batch. With `pattern`, the calls come from
       several threads, one at a time.
-    - `options`: options of a streaming read. Here `startingOffsets` defaults to `earliest`, `maxBytesPerTrigger` to
-      `512m`, `targetPartitionBytes` to `16m` and `failOnSourceChange` to true. `sourceId` names the job's subscriber.
-      With `minPartitions`, small batches run on Spark too.
+    - `options`: options of a streaming read. Here `startingOffsets` defaults to `earliest`, `targetPartitionBytes` to
+      `16m` and `failOnSourceChange` to true. `maxBytesPerTrigger` defaults to 128 MiB for each of the session's cores,
+      between 512 MiB and 32 GiB. `sourceId` names the job's subscriber. With `minPartitions`, small batches run on
+      Spark too.
 
     Small integers of typed rows become `int`, and intervals microseconds. An Avro value that is not a record is the
     column `value`. Protobuf's `Timestamp` and wrappers become scalars, and its enums their names. Delta's log keeps
@@ -395,7 +396,7 @@ def to_table(
 
     Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record or a failed task.
     """
-    require_packages()
+    require_packages(for_tables=True)
     from .jobs.tables.plan import TablePlan
 
     plan = TablePlan(

@@ -39,13 +39,25 @@ logger.executor.level = off
 """A Log4j configuration that prints only errors. The command itself reports failed tasks."""
 
 
-def require_packages(*more: str) -> None:
-    """Raise `MissingRequirementError` if a Python package that Spark support needs is missing."""
+def require_packages(*more: str, for_tables: bool = False) -> None:
+    """Raise `MissingRequirementError` if a package that Spark support needs is missing, or Spark is too old."""
     missing = [name for name in (*PACKAGES, *more) if importlib.util.find_spec(name) is None]
     if missing:
         raise MissingRequirementError(
             f"Spark support needs the Python package{'s' if len(missing) > 1 else ''} {', '.join(missing)}:"
             f" {install_hint('spark')}"
+        )
+    from pyspark import __version__ as found
+
+    version = tuple(map(int, re.findall(r"\d+", found)[:2]))
+    if version < (3, 5):
+        raise MissingRequirementError(
+            f"Spark support needs Spark 3.5 or newer, and this is {found}; use Spark's Kafka connector with the broker"
+        )
+    if version < (4, 0) and not for_tables:
+        raise MissingRequirementError(
+            f"only the table job runs on Spark {found}; use Spark's Kafka connector with the broker for topics, or "
+            "run this on Spark 4.0 or newer"
         )
 
 
@@ -76,7 +88,7 @@ def spark_session(
 
     Raises `MissingRequirementError`, and `JobError` if Spark does not start or the arguments need a second session.
     """
-    require_packages()
+    require_packages(for_tables=True)
     require_java()
     from py4j.protocol import Py4JError
     from pyspark.errors import PySparkException

@@ -50,3 +50,10 @@ def python_package(name, version):
     """Return a folder for `PYTHONPATH` with this release of a package."""
     command = [sys.executable, "-m", "pip", "install", "--quiet", f"{name}=={version}", "--target"]
     return _cached(name, version, lambda folder: subprocess.run([*command, folder], check=True))
+
+
+def node_program(package, version, program):
+    """Return the path of a program in this release of an npm package."""
+    command = [require("npm"), "install", "--silent", "--no-audit", "--no-fund", f"{package}@{version}", "--prefix"]
+    folder = _cached(package, version, lambda folder: subprocess.run([*command, folder], check=True))
+    return folder / "node_modules" / ".bin" / program

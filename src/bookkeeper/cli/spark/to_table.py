@@ -55,7 +55,7 @@ class TableOptions:
     ] = None
     retry_timeout: Annotated[
         float | None,
-        duration_option("--retry-timeout", help="Seconds to retry an outage. Default: 300; with --follow, a day."),
+        duration_option("--retry-timeout", help="Seconds to retry an error. Default: 300; with --follow, a day."),
     ] = None
     updates: Annotated[
         str | None,
@@ -121,7 +121,7 @@ class TableOptions:
 
 def to_table(
     source: Annotated[str, typer.Argument(help="The topic or stream to read.")],
-    table: Annotated[str, typer.Argument(help="A directory or s3:// URI; with --catalog, NAMESPACE.TABLE.")],
+    table: Annotated[str, typer.Argument(help="A directory, s3:// or abfss:// URI; with --catalog, NAMESPACE.TABLE.")],
     target: TableOptions,
     schemas: RegistryOptions,
     spark_options: SparkOptions,
@@ -135,7 +135,7 @@ def to_table(
     Rerun it to add new records: the table itself stores the position.
     """
     with cli_errors():
-        require_packages()
+        require_packages(for_tables=True)
         from ...spark.jobs.tables.plan import TablePlan
 
         reading = with_settings(store, "--option", option)

@@ -33,7 +33,10 @@ R = TypeVar("R")
 Job = TypeVar("Job", bound=Callable[..., Any])
 
 POLL_SECONDS = 0.25
-_S3_KEYS = r"^(spark\.hadoop\.)?fs\.s3a\.(bucket\..+\.)?(endpoint|access\.|secret\.|session\.|aws\.|connection\.ssl)"
+_STORE_KEYS = (
+    r"^(spark\.hadoop\.)?fs\.(s3a\.(bucket\..+\.)?(endpoint|access\.|secret\.|session\.|aws\.|connection\.ssl)"
+    r"|azure\.account\.key\.)"
+)
 
 
 @dataclass(frozen=True)
@@ -86,7 +89,7 @@ def dataframe_job(job: Job) -> Job:
         if not is_connect(spark):
             return spark_job(job)(spark, *arguments, **options)
         with spark_errors():
-            settings = {key: value for key, value in spark.conf.getAll.items() if re.match(_S3_KEYS, key)}
+            settings = {key: value for key, value in spark.conf.getAll.items() if re.match(_STORE_KEYS, key)}
         with storage_settings(settings):  # Spark itself passes those that start with `spark.` to the tasks
             return job(spark, *arguments, **options)
 
@@ -129,7 +132,7 @@ def is_connect(spark: SparkSession) -> bool:
 def _activated(spark: SparkSession) -> Iterator[None]:
     context, session = spark.sparkContext, spark._jsparkSession
     sessions = getattr(spark._jvm, "org.apache.spark.sql.SparkSession")
-    active, settings = sessions.getActiveSession(), _s3_settings(session)
+    active, settings = sessions.getActiveSession(), _store_settings(session)
     before: dict[str, Any] = {key: context.getLocalProperty(key) for key in settings}
     sessions.setActiveSession(session)  # Spark finds Python data sources only through the thread's active session
     try:
@@ -144,9 +147,9 @@ def _activated(spark: SparkSession) -> Iterator[None]:
             sessions.setActiveSession(active.get())
 
 
-def _s3_settings(session: Any) -> dict[str, str]:
-    """Collect the S3 settings of core-site.xml and of Spark's context and session, under `spark.hadoop.` keys."""
-    found = dict(session.sessionState().newHadoopConf().getValByRegex(_S3_KEYS))
+def _store_settings(session: Any) -> dict[str, str]:
+    """Collect the stores' settings of core-site.xml and of Spark's context and session, under `spark.hadoop.` keys."""
+    found = dict(session.sessionState().newHadoopConf().getValByRegex(_STORE_KEYS))
     # Spark's own readers use the unprefixed key, so it wins.
     return {HADOOP + key.removeprefix(HADOOP): found[key] for key in sorted(found, reverse=True)}
 

@@ -7,9 +7,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from pyspark.sql.datasource import InputPartition
-
 from ...streams.formats.visibility import ALL_VISIBLE, Visibility
+from ..compat import InputPartition
 
 if TYPE_CHECKING:
     from ... import StreamSchema

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from ...errors import JobError
+
+log = logging.getLogger(__name__)
 
 _REMEMBERED = (
     "omit", "erase_after", "history", "updates", "partition_by", "portable_names", "headers", "change_columns",
@@ -28,6 +31,12 @@ class Binding:
     """The warnings that were logged."""
     cleaned: float = -math.inf
     """When the last cleaning began, on the monotonic clock."""
+
+    def notify(self, message: str) -> None:
+        """Log a warning once per run."""
+        if message not in self.notices:
+            self.notices.add(message)
+            log.warning("table %s: %s", self.name, message)
 
     def check(self, found: str | None) -> None:
         """Accept the first table that is found, and raise `JobError` if it is later missing or another one."""

@@ -22,6 +22,8 @@ from .table import Edit, Table
 
 THOROUGH_SECONDS = 3600.0
 """How often a cleaning lists the table's folder and log although no version has expired."""
+SWEPT = "_bookkeeper/swept"
+"""An empty file with the time of the last sweep that no expiry had caused, so that not every single run makes one."""
 
 
 class Cleaner:
@@ -71,12 +73,19 @@ class Cleaner:
         if self._format.deletes_files:
             streamed = table.state.job["mode"] != LATEST and self._format.retention >= 1 and table.erase_after is None
             with self._format.expiring(streamed=streamed) as candidates:
-                if candidates or thorough:
+                is_due = thorough and self._is_sweep_due()
+                if candidates or is_due:
                     self._sweep(candidates)
+                if is_due:
+                    self._format.storage.write(SWEPT, b"", durable=False)
         self._delete_states()
         if indexes := self._format.storage.listing(table.indexes.folder).keys():
             self._delete(indexes - set(map(table.indexes.path, table.indexed_files())))
         table.load()
+
+    def _is_sweep_due(self) -> bool:
+        age = time.time() - (self._format.storage.info(SWEPT).mtime_ns or 0) / 1e9
+        return not 0 <= age < min(THOROUGH_SECONDS, self._format.retention)
 
     def _sweep(self, candidates: set[str]) -> None:
         if self._format.deletes_files:

@@ -168,8 +168,12 @@ class DeltaFormat(TableFormat):
         since = (self._checked or self._checkpoint.version) - int(RACE_SECONDS * 1e6)
         if (gap := self._log.first_gap(self._head, since)) is not None:
             before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options)
-            if before.transaction_version(VERSION_KEY) != gap.parent:  # otherwise a checkpoint has the lost commit
+            if before.transaction_version(VERSION_KEY) != gap.parent:
                 self._roll_back(gap, before, replays=replays)
+            self.binding.notify(
+                f"another writer has overwritten a commit of the job before version {gap.number}, but a checkpoint has "
+                "that commit, so the other one has no effect; repeat its statement"
+            )
         self._checked = min(self._checkpoint.version, int(time.time() * 1e6))
 
     def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:

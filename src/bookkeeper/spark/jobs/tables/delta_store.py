@@ -11,16 +11,20 @@ from obstore import exceptions, store
 from ....streams.archive.location import Location
 from ...errors import OptionError
 from ...files import setting
+from . import azure
 
 
 class DeltaStore:
     """The settings with which both libraries reach a table. They find missing ones in the environment."""
 
     def __init__(self, place: Location) -> None:
-        if not (place.is_local or place.is_s3):
-            raise OptionError(f"a Delta table must be in a folder or on S3, not at {place.name}")
-        self.name, self.is_local = place.name, place.is_local
-        self.options = _s3_options(place) if place.is_s3 else {}
+        if not (place.is_local or place.is_s3 or place.scheme in azure.SCHEMES):
+            raise OptionError(
+                f"a Delta table must be in a folder, on S3 or on Azure, not at {place.name}; "
+                "use --format iceberg with a catalog there"
+            )
+        self.name, self.is_local, self._place = place.name, place.is_local, place
+        self.options = {} if place.is_local else _s3_options(place) if place.is_s3 else azure.storage_options(place)
 
     @cached_property
     def _target(self) -> Any:
@@ -28,8 +32,11 @@ class DeltaStore:
             return store.LocalStore(self.name)
         options: Any = dict(self.options)
         client: Any = {"allow_http": options.pop("allow_http")} if "allow_http" in options else None
-        bucket, _, prefix = self.name.removeprefix("s3://").partition("/")
-        return store.S3Store(bucket, prefix=prefix, config=options, client_options=client)
+        kind: Any = store.S3Store if self._place.is_s3 else store.AzureStore
+        if not self._place.is_s3:
+            options["account_name"] = self._place.authority.partition("@")[2].partition(".")[0]
+        container, prefix = self._place.host.partition("@")[0], self._place.plain_path.strip("/")
+        return kind(container, prefix=prefix, config=options, client_options=client)
 
     def create(self, path: str, data: bytes) -> bool:
         """Write a file atomically, unless it exists. Returns whether this call has created it."""

@@ -20,7 +20,7 @@ from .... import Namespace
 from ....streams.rows.types import DataType
 from ....streams.topics.transactions.blockages import Blockage
 from ...errors import OptionError
-from ...files import locate, reach
+from ...files import locate
 from ...session import Connected
 from ...streaming.changes import report_loss
 from ...streaming.offsets import Offset
@@ -83,7 +83,8 @@ class Pipeline:
         self._values = storable(values, keep_empty=False) or NO_FIELDS
         if plan.dead_letters is not None and locate(plan.dead_letters).name == locate(plan.table).name:
             raise OptionError("the dead letters need a table of their own")
-        self._bindings = [Binding(name) for name in (plan.table, plan.dead_letters) if name is not None]
+        names = (name for name in (plan.table, plan.dead_letters) if name is not None)
+        self._bindings = {name: Binding(name if plan.catalog else locate(name).name) for name in names}
 
     def close(self) -> None:
         """Make any next step start as after a restart."""
@@ -97,7 +98,7 @@ class Pipeline:
             yield
         except Exception as raised:
             self.close()
-            error = classified(raised, f"table {self.plan.table}: ")
+            error = classified(raised, f"table {self._bindings[self.plan.table].name}: ")
             has_worked = self.report.records if isinstance(error, RegistryRefusalError) else self._has_opened
             if isinstance(error, RefusalError) and has_worked:
                 raise TransientError(str(error)) from raised
@@ -107,8 +108,8 @@ class Pipeline:
 
     def _open(self, connected: Connected[Namespace]) -> _Opened:
         plan, formats = self.plan, list[TableFormat]()
-        for binding in self._bindings:
-            formats.append(_format(plan, binding))
+        for name, binding in self._bindings.items():
+            formats.append(_format(plan, name, binding))
             self._connections.callback(formats[-1].close)
         job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
         table, letters = Table(formats[0], plan, job, self._values, self._run), None
@@ -236,24 +237,33 @@ class Pipeline:
                     self.report = replace(self.report, erasure_delays=cleaner.delays)
 
 
-def _format(plan: TablePlan, binding: Binding) -> TableFormat:
-    table = binding.name
-    if plan.catalog is None and binding.identity is None:
-        try:
-            reach(table)
-        except OptionError as error:
-            raise BadAccessError(str(error)) from error
-        storage = Storage(str(locate(table)))
-        mark, others = ("_delta_log", {}) if plan.format == "iceberg" else (_HINT, storage.listing(METADATA))
-        if storage.info(mark).type != fs.FileType.NotFound or any(path.endswith(".metadata.json") for path in others):
-            raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+def _format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
     if plan.format == "delta":
         from .delta import DeltaFormat
 
-        return DeltaFormat(table, binding)
-    from .iceberg import IcebergFormat
+        found: TableFormat = DeltaFormat(table, binding)
+    else:
+        from .iceberg import IcebergFormat
 
-    return IcebergFormat(table, plan.catalog, binding)
+        found = IcebergFormat(table, plan.catalog, binding)
+    if plan.catalog is None and binding.identity is None and _has_other_format(table, plan.format):
+        raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+    return found
+
+
+def _has_other_format(table: str, format: str) -> bool:
+    """Check a table's folder. This is the first request to its store, and so shows a wrong address or credential."""
+    storage = Storage(str(locate(table)))
+    try:
+        if storage.info("_delta_log" if format == "iceberg" else _HINT).type != fs.FileType.NotFound:
+            return True
+        return format == "delta" and any(path.endswith(".metadata.json") for path in storage.listing(METADATA))
+    except OSError as error:
+        if storage.is_local:
+            raise
+        raise BadAccessError(
+            f"cannot access {locate(table).name}: {error}; check the endpoint and credentials"
+        ) from error
 
 
 def _subscriber(table: TableFormat) -> str:

@@ -145,7 +145,8 @@ class TablePlan:
 def _require(extra: str, *packages: str) -> None:
     for package in packages:
         if importlib.util.find_spec(package) is None:
-            raise MissingRequirementError(f"the job needs the Python package {package}: {install_hint(extra)}")
+            hint = f"; {extra}-platform leaves an installed PySpark as it is" * (extra in _PACKAGES)
+            raise MissingRequirementError(f"the job needs the Python package {package}: {install_hint(extra)}{hint}")
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,8 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from ...files import make_directory, make_durable, open_files
+from ...files import locate, make_directory, make_durable, open_files
+from . import azure
 
 
 class Storage:
@@ -27,7 +28,8 @@ class Storage:
 
     def _connect(self, location: str) -> tuple[fs.FileSystem, str]:
         if self.properties is None:
-            return open_files(location)
+            place = locate(location)
+            return azure.open_files(place) if place.scheme in azure.SCHEMES else open_files(location)
         from pyiceberg.io.pyarrow import PyArrowFileIO
 
         io = PyArrowFileIO(dict(self.properties))
@@ -62,7 +64,8 @@ class Storage:
     @contextmanager
     def create(self, path: str, *, durable: bool = True) -> Iterator[pa.NativeFile]:
         files, full = self.locate(path)
-        make_directory(files, full.rpartition("/")[0])
+        if files.type_name != "abfs":  # a blob needs no parent
+            make_directory(files, full.rpartition("/")[0])
         with files.open_output_stream(full) as sink:
             yield sink
         if durable:

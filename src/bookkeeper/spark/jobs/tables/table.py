@@ -7,7 +7,6 @@ written.
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections import Counter, defaultdict
@@ -42,8 +41,6 @@ from .rows import RowReader
 from .state import STATE, State
 from .statistics import audit
 from .tasks import Input, RunTasks, Writing
-
-log = logging.getLogger(__name__)
 
 _RECORD_TYPES = RECORD_COLUMNS | OPTIONAL_TYPES
 _UNSET = {"updates": None, "portable_names": False, "headers": False}
@@ -89,10 +86,7 @@ class Table:
         """The keys that each file can have, as far as tasks have reported them."""
 
     def notify(self, message: str) -> None:
-        """Log a warning once per run."""
-        if message not in self.format.binding.notices:
-            self.format.binding.notices.add(message)
-            log.warning("table %s: %s", self.format.name, message)
+        self.format.binding.notify(message)
 
     def load(self) -> None:
         """Read the table and its state, creating them if necessary. Raises `OptionError` for another job's table."""
