@@ -7,9 +7,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from bookkeeper.spark.jobs.tables import index_format, indexes
+from bookkeeper.spark.jobs.tables import index_format, indexes, layout, source
 from bookkeeper.spark.jobs.tables.index_format import IndexBuilder, IndexReader, KeyRanges, hashes_of, ranges_of
 from bookkeeper.spark.jobs.tables.keys import Keys, raw_identities
+from bookkeeper.spark.jobs.tables.updates import Updating
 from tests.support.scale import scaled
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, rows
@@ -106,3 +107,19 @@ def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, mo
         elif n == 3:
             roll_back(pipeline, versions[0])
         damage(dice, sorted(pipeline.table.glob("_bookkeeper/keys/*"), key=lambda file: file.stat().st_size))
+
+
+@pytest.mark.parametrize(
+    ("cores", "options", "batches"), [(1, {}, 12), (16, {}, 1), (16, {"maxBytesPerTrigger": 4000}, 12)]
+)
+def test_a_backlogs_batch_grows_with_the_cores_unless_it_has_a_limit(
+    delta, shard, monkeypatch, cores, options, batches
+):
+    shard(cores)
+    monkeypatch.setattr(source, "BATCH_BYTES", 4000)
+    monkeypatch.setattr(layout, "FILE_BYTES", 4000)
+    for n in range(24):
+        delta.send((str(n % 20), {"n": n, "text": "x" * 1100}))
+    resolved = calls(monkeypatch, Updating, "resolve")
+    assert delta.run(mode="latest", **options).batches == batches
+    assert (len(resolved), sorted(delta.rows("n"))) == (batches * cores, [(n,) for n in range(4, 24)])

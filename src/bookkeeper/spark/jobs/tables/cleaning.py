@@ -55,7 +55,7 @@ class Cleaner:
         """Expire the versions beyond the table's retention, and delete the files that only they named."""
         table = self._table
         table.load()
-        table.check()
+        table.check_folder()
         if table.rolled_back:
             return
         pause = min(THOROUGH_SECONDS, (table.erase_after or math.inf) / 16)
@@ -89,6 +89,7 @@ class Cleaner:
 
     def _sweep(self, candidates: set[str]) -> None:
         if self._format.deletes_files:
+            self._table.check_commits()
             self._delete(self._format.unused(candidates.union(*map(self._table.settled, (DATA, FEED, METADATA)))))
 
     def _delete_states(self) -> None:

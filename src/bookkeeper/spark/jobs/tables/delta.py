@@ -56,8 +56,6 @@ from .storage import Storage
 
 LOG_SECONDS = 3600.0
 """How long a commit waits for a checkpoint in a table that erases rows."""
-RACE_SECONDS = 120.0
-"""How long another writer may take from finding a commit's number free to overwriting it, with S3's retries."""
 _FEED_COLUMNS = {CHANGE_TYPE, "_commit_version", "_commit_timestamp"}
 _DERIVED = b"bookkeeper.partition"
 """In the metadata of a partition column that the job computes: the transform, a space, and the source column."""
@@ -165,8 +163,7 @@ class DeltaFormat(TableFormat):
         self._synced = self._number
 
     def check_commits(self, *, replays: bool) -> None:
-        since = (self._checked or self._checkpoint.version) - int(RACE_SECONDS * 1e6)
-        if (gap := self._log.first_gap(self._head, since)) is not None:
+        if (gap := self._log.first_gap(self._head, self._checked or self._checkpoint.version)) is not None:
             before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options)
             if before.transaction_version(VERSION_KEY) != gap.parent:
                 self._roll_back(gap, before, replays=replays)
@@ -174,7 +171,7 @@ class DeltaFormat(TableFormat):
                 f"another writer has overwritten a commit of the job before version {gap.number}, but a checkpoint has "
                 "that commit, so the other one has no effect; repeat its statement"
             )
-        self._checked = min(self._checkpoint.version, int(time.time() * 1e6))
+        self._checked = self._checkpoint.version
 
     def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:
         """Restore the version before a gap, as Spark's RESTORE would. The job then reads the later records again."""

@@ -23,6 +23,9 @@ Action = Mapping[str, Any]
 LOG = "_delta_log"
 PARENT_KEY = f"{VERSION_KEY}.parent"
 """The name under which a commit has the job's version that it builds on."""
+RACE_SECONDS, RACE_COMMITS = 120, 32
+"""How long another writer may take from finding a commit's number free to overwriting it. A request to S3 takes under a
+second, and each of the job's commits makes about ten."""
 
 
 class Entry(NamedTuple):
@@ -122,17 +125,18 @@ class DeltaLog:
             "restore it with VERSION AS OF to a version that the job wrote"
         )
 
-    def first_gap(self, head: Entry, since: int) -> Gap | None:
-        """Return the earliest loss of a commit that the job made after its version `since`."""
+    def first_gap(self, head: Entry, checked: int) -> Gap | None:
+        """Return the earliest loss of a commit that was still at risk when the job's version was `checked`."""
         found: Gap | None = None
-        child, changed, entry = found, False, head
+        child, changed, entry, repeated = found, False, head, 0
         for entry in self.lineage(head):
             if not entry.version:
                 changed |= entry.changes_table and not entry.is_restore
                 continue
             if child is not None and child.parent != entry.version:
                 found = child
-            if entry.version < since or PARENT_KEY not in entry.info:
+            repeated += entry.version <= checked
+            if entry.version < checked - RACE_SECONDS * 1e6 or repeated > RACE_COMMITS or PARENT_KEY not in entry.info:
                 return found
             child = Gap(entry.number, int(entry.info[PARENT_KEY]), changed)
         return child if child is not None and child.parent and entry.number == 0 else found

@@ -60,10 +60,10 @@ class _Audit:
         return int(np.count_nonzero(counts.to_numpy() > 1))
 
 
-def audit_keys(table: Table, registry: Mapping[str, str] | None) -> None:
-    """Bring the state's kinds of keys and its count of duplicates up to date, unless they are known to be sound."""
+def audit_keys(table: Table, registry: Mapping[str, str] | None, *, again: bool) -> None:
+    """Store the kinds of keys and the count of duplicates if they are unknown, or `again` if they showed a fault."""
     state = table.state
-    if (state.key_kinds is not None and not key_faults(state)) or not (files := table.format.files()):
+    if (state.key_kinds is not None and not (again and key_faults(state))) or not (files := table.format.files()):
         return
     size = total_size(files)
     audit = _Audit(table.reader, registry, table.next_version(), min(math.ceil(size / FILE_BYTES), _MAX_SHARDS))

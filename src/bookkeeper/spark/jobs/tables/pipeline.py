@@ -121,7 +121,8 @@ class Pipeline:
             self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
         for each in cleaners:
             each.load()
-            each.check()
+            each.check_commits()
+            each.check_folder()
         writer.decoding()
         for each, cleaner in cleaners.items():
             cleaner.discard_attempts(plan.history)
@@ -129,7 +130,7 @@ class Pipeline:
         subscriber = self._reads.source_id or table.state.subscriber or _subscriber(table.format)
         self.report = replace(self.report, subscriber=subscriber)
         if has_primary_keys := plan.debezium and plan.mode == LATEST:
-            audit_keys(table, plan.registry)
+            audit_keys(table, plan.registry, again=not self._has_opened)
             faults, duplicates = tuple(key_faults(table.state)), table.state.duplicate_keys or 0
             self.report = replace(self.report, key_warnings=faults, duplicate_keys=duplicates)
         end = None if plan.follow else self._end
@@ -158,7 +159,8 @@ class Pipeline:
         if self._opened is None:
             self._opened = self._open(connected)
         elif time.monotonic() >= self._checked + CLEANING_SECONDS:
-            self._opened.table.check()
+            for each in self._opened.cleaners:
+                each.check_commits()
             self._checked = time.monotonic()
         return self._opened
 

@@ -148,7 +148,9 @@ class Source:
         if end == start:
             return None
         if behind and explicit is None and (larger := self._parallelism() * layout.FILE_BYTES) > BATCH_BYTES:
-            end, last, behind = self._planned(start, min(larger, MAX_BATCH_BYTES), now)  # a file for each core
+            grown = self._planned(start, min(larger, MAX_BATCH_BYTES), now)  # a file for each core
+            if grown[0] != start:  # with `minEntriesPerTrigger`, a second batch may not be due
+                end, last, behind = grown
         if behind and self._aligned and len(end.positions) > 1:
             with suppress(BookKeeperError):  # the tasks decide whether unreadable records are lost
                 end = self._run(self._align(start.start_for(end), end, behind))

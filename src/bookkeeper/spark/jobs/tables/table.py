@@ -108,10 +108,13 @@ class Table:
             texts = [path for path, kind in leaves(self.values) if kind == STRING and not path.startswith(tuple(maps))]
             self.state = replace(self.state, v=2, legacy=not unused, inferred=() if unused else texts)
 
-    def check(self) -> None:
-        """Check what a load does not: that no commit was lost, and whether another table uses the folder."""
+    def check_commits(self) -> None:
+        """Check that no earlier commit was overwritten. The loaded files would then not be the table's."""
+        self.format.check_commits(replays=self._job["mode"] in (APPEND, LATEST))
+
+    def check_folder(self) -> None:
+        """Find out whether another table uses the folder. Raises `OptionError` if a new table would share it."""
         table, state = self.format, self.state
-        table.check_commits(replays=self._job["mode"] in (APPEND, LATEST))
         if not table.version and has_committed_files(table.storage):
             self.load()  # a second job may have written them
             if not table.version:
