@@ -199,20 +199,23 @@ def test_a_column_that_the_job_cannot_write_is_named_with_a_remedy(iceberg, kind
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["append", "latest"])
-def test_a_row_that_spark_deletes_leaves_every_file(delta, sql, clock, mode):
+@pytest.mark.parametrize(("mode", "log"), [("append", "1 Day"), ("latest", "72 HOURS")])
+def test_a_row_that_spark_deletes_leaves_every_file(delta, sql, clock, mode, log):
+    """Spark compares the two retentions only within one statement, so the log can end up the shorter."""
     delta.send(*PEOPLE)
-    options = {"mode": mode, "erase_after": 8 * DAY, "history": 3 * DAY}
+    options = {"mode": mode, "erase_after": 8 * DAY}
     delta.run(**options)
     table, owner = sql.name(delta.table), DeltaOwner(delta.table)
-    sql(f"alter table {table} set tblproperties (delta.logRetentionDuration = '1 Day', delta.checkpointInterval = 2)")
+    both = f"delta.logRetentionDuration = '{log}', delta.deletedFileRetentionDuration = '{log}'"
+    sql(f"alter table {table} set tblproperties ({both}, delta.checkpointInterval = 2)")
+    sql(f"alter table {table} set tblproperties (delta.deletedFileRetentionDuration = '2 days 24 Hours')")
     sql(f"update {table} set n = 3 where n = 2")
     sql(f"delete from {table} where secret = 'secret-1'")
     assert {path.suffix for path in files_with(delta.table, "secret-1")} == {".parquet", ".json", ".crc"}
-    for day in range(1, 9):
-        clock.pass_days(0.999)
+    for day in range(1, 17):
+        clock.pass_days(0.499)
         delta.run(**options)
-        assert day > 3 or files_with(delta.table / "data", "secret-1"), "a file has left before the history"
+        assert day > 6 or files_with(delta.table / "data", "secret-1"), "a file has left before the history"
     assert (files_with(delta.table, "secret-1"), delta.run(**options).erasure_delays) == ([], ())
     assert sql(f"select n from {table}")["n"].to_pylist() == [3]
     for text, seconds in INTERVALS.items():
