@@ -19,8 +19,9 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.errors import NotEnoughBookiesError
+from bookkeeper.errors import NoSuchBookie, NotEnoughBookiesError
 from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
+from bookkeeper.metadata.records.bookies import Discovery
 from bookkeeper.simulation.workloads.combined.drains import read_only
 from bookkeeper.simulation.workloads.simulation import SHORT_TIMEOUTS
 from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
@@ -79,6 +80,31 @@ async def join(s, machine):
 
 async def moved_off(s, ledgers, machines, within):
     await s.until(lambda: all(names_in(s, each).isdisjoint(members(s, machines)) for each in ledgers), within)
+
+
+def test_a_bookie_that_registers_again_while_a_client_connects_keeps_its_machine(monkeypatch):
+    """The client lists b1, finds no registration to read the machine from, and later gets the same list again."""
+
+    async def scenario(s):
+        async def between_two_sessions(discovery, bookie):
+            if bookie != "b1:3181" or missed:
+                return await info(discovery, bookie)
+            missed.append(bookie)
+            assert s.cluster.expire_session("b1")
+            with pytest.raises(NoSuchBookie) as raised:
+                await info(discovery, bookie)
+            await asyncio.sleep(3)
+            raise raised.value
+
+        monkeypatch.setattr(Discovery, "info", between_two_sessions)
+        bk = await s.connect("w")
+        ledgers = [await s.create(bk) for _ in range(20)]
+        assert missed
+        assert {spread(s, each) for each in ledgers} == {"ABC"}
+        assert any("b1" in names_in(s, each) for each in ledgers)
+
+    info, missed = Discovery.info, []
+    on_machines("AABC", scenario)
 
 
 @pytest.mark.parametrize("new_auditor", [False, True])

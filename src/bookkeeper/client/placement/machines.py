@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from fractions import Fraction
 
-from ...errors import CorruptMetadata, MetadataError, NoSuchBookie
+from ...errors import CorruptMetadata, MetadataError
 from ...metadata.api import BookieDirectory, BookieServiceInfo
 from ...metadata.bookie_records import MachineRecord
 from ...metadata.values import MACHINE_ID, TOO_FEW_MACHINES
@@ -58,6 +58,7 @@ class Machines:
         self._discovery = discovery
         self._recorded = recorded
         self._ids: dict[BookieId, str] = {}  # of every bookie that was looked up; empty if it has none
+        self._read: set[BookieId] = set()  # the bookies whose registration has been read
         self._allowing: set[BookieId] = set()  # these publish `allowTooFewMachines`
         self._members: frozenset[BookieId] | None = None  # the bookies that count for the limit, if they were needed
         self._members_read = 0
@@ -66,7 +67,8 @@ class Machines:
         self._sizes: Counter[str] = Counter()
         self._limits: dict[int, int] = {}
         self.unread: set[BookieId] = set()
-        """Bookies whose registration could not be read yet. Placement leaves them out."""
+        """Bookies whose registration could not be read yet, or ended after they were listed. Placement leaves them out,
+        because one that registers again stays in the list, and would count as a machine of its own."""
         self.version = 0
         """Incremented whenever a machine, a limit or `unread` may have changed."""
 
@@ -120,9 +122,10 @@ class Machines:
         for bookie, info in zip(wanted, found, strict=True):
             self.unread.discard(bookie)
             if isinstance(info, BookieServiceInfo):
+                self._read.add(bookie)
                 self._ids[bookie] = info.properties.get(MACHINE_ID, "")
                 (self._allowing.add if TOO_FEW_MACHINES in info.properties else self._allowing.discard)(bookie)
-            elif bookie not in self._ids and not isinstance(info, NoSuchBookie | CorruptMetadata):
+            elif bookie not in self._read and not self._ids.get(bookie) and not isinstance(info, CorruptMetadata):
                 log.info("cannot look up the machine of bookie %s: %s", bookie, info)
                 self.unread.add(bookie)
         if before != (self._ids, self._allowing, self.unread):

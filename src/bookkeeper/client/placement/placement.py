@@ -564,7 +564,8 @@ class EnsemblePlacement:
         self._followed = (writable, read_only, version)
         self._now.follow(self._choosable(), read_only, self._locations.of)
         if self._stable is not None:
-            self._stable.follow([*self._choosable(), *self._left], read_only, self._locations.of)
+            left = [bookie for bookie in self._left if bookie not in self.machines.unread]
+            self._stable.follow([*self._choosable(), *left], read_only, self._locations.of)
 
     def _choosable(self) -> list[BookieId]:
         """List the writable bookies whose machine is known."""

@@ -9,7 +9,7 @@ from bookkeeper.client.placement.machines import Machines, mostly_absent
 from bookkeeper.client.placement.mapping import set_machine_racks
 from bookkeeper.client.placement.striping import confined
 from bookkeeper.client.placement.topology import host_of
-from bookkeeper.errors import NotEnoughBookiesError, ServiceUnavailable
+from bookkeeper.errors import NoSuchBookie, NotEnoughBookiesError, ServiceUnavailable
 from bookkeeper.metadata.api import BookieServiceInfo, Versioned
 from bookkeeper.quorum.ensemble import replace_failed
 from bookkeeper.runtime import TaskScope
@@ -67,12 +67,13 @@ async def test_the_machine_of_an_absent_bookie_is_unknown_until_the_cookies_are_
     assert machines.are_known(["a:1", "b:1"])
 
 
-async def test_a_bookie_is_not_chosen_until_its_registration_is_read(monkeypatch):
+@pytest.mark.parametrize("error", [ServiceUnavailable, NoSuchBookie])
+async def test_a_bookie_is_not_chosen_until_its_registration_is_read(monkeypatch, error):
     info = Directory.info
 
     async def failing(self, bookie):
         if bookie == "c:1":
-            raise ServiceUnavailable("not now")
+            raise error("not now")
         return await info(self, bookie)
 
     monkeypatch.setattr(Directory, "info", failing)
@@ -82,6 +83,23 @@ async def test_a_bookie_is_not_chosen_until_its_registration_is_read(monkeypatch
         monkeypatch.undo()
         assert await world.placement.refresh()
         assert len(world.ensemble(3)) == 3
+
+
+async def test_a_missing_machine_record_does_not_stand_in_for_the_registration(monkeypatch):
+    async def no_records(_bookies):
+        return {}
+
+    async def gone(self, bookie):
+        raise NoSuchBookie(bookie)
+
+    machines = Machines(Registrations({"a:1": {"machineId": "x"}}), no_records)
+    await machines.locate(["a:1"])
+    with monkeypatch.context() as patch:
+        patch.setattr(Registrations, "info", gone)
+        await machines.learn(["a:1"], ["a:1"])
+    assert machines.unread == {"a:1"}
+    await machines.learn(["a:1"], [])
+    assert (machines.unread, machines.of("a:1")) == (set(), "x")
 
 
 @asynccontextmanager
