@@ -1,4 +1,4 @@
-# `make help` lists the main targets.
+# `make help` lists the targets of daily work.
 SHELL  := /bin/bash
 PYTHON ?= python3
 VENV   := .venv
@@ -17,6 +17,7 @@ SEED   ?= 1
 WORKERS ?= 4
 TESTS ?= not interop and not long
 PYTEST_ARGS ?=
+BASE ?= main
 PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
 
 # pytest itself runs uncompiled, so that tests can patch internals; the programs that it starts run compiled.
@@ -34,14 +35,14 @@ KILL_TESTS := tests/integration/test_kills.py tests/integration/test_stream_kill
 unexport PYTHONDONTWRITEBYTECODE
 
 # Describe a target with ##, or with ### if only `make help-all` should list it.
-list = @awk -F':.* $(1) ' '/^\# --- /{gsub(/^\# --- | ---$$/, ""); print "\n" $$0} \
-  /^[a-z-]+:.* $(1) /{printf "  %-22s %s\n", $$1, $$2}' Makefile
+list = @awk -F':.* $(1) ' '/^\# --- /{gsub(/^\# --- | ---$$/, ""); heading = "\n" $$0 "\n"} \
+  /^[a-z-]+:.* $(1) /{printf "%s  %-22s %s\n", heading, $$1, $$2; heading = ""}' Makefile
 HASH := \#
 
 .PHONY: help help-all
 help:
 	$(call list,$(HASH)$(HASH))
-	@echo; echo "make help-all also lists the other campaigns and benchmarks."
+	@echo; echo "make help-all also lists the other demos and tests, the fault campaigns and the benchmarks."
 help-all:
 	$(call list,$(HASH)$(HASH)+)
 
@@ -135,7 +136,7 @@ demo: compile ## ingest a file, kill a bookie and the writer, and verify the dat
 	$(BIN)/bookkeeper demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-heal
-demo-heal: compile ## kill one bookie, wipe another, and watch autorecovery (FILE=...)
+demo-heal: compile ### kill one bookie, wipe another, and watch autorecovery (FILE=...)
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
 $(VENV)/.spark: $(VENV)/.base
@@ -143,44 +144,48 @@ $(VENV)/.spark: $(VENV)/.base
 	@touch $@
 
 .PHONY: demo-spark
-demo-spark: java compile $(VENV)/.spark ## read, export and scrub with Spark while a bookie is killed (FILE=...; JDK)
+demo-spark: java compile $(VENV)/.spark ### read, export and scrub with Spark while a bookie is killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-pipeline
-demo-pipeline: java compile $(VENV)/.spark ## stream files to a table while processes are killed (FILE=...; JDK)
+demo-pipeline: java compile $(VENV)/.spark ### stream files to a table while processes are killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo-pipeline $${FILE:+"$$FILE"}
 
 .PHONY: try-out
 try-out: DIR = /tmp/bookkeeper-try-out
-try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster until Ctrl-C (DIR=...; JDK)
+try-out: java compile $(VENV)/.spark ### run local bookies and a Spark cluster until Ctrl-C (DIR=...; JDK)
 	$(BIN)/bookkeeper localbookie 3 --dir $(DIR) --spark 2
 
 # --- Tests ---
 
 .PHONY: test
-test: java ## lint, types and quick tests of every layer (3 to 5 minutes; JDK)
+test: java ## lint, types and quick tests of every layer (under 5 minutes; JDK)
 	@$(MAKE) $(CONCURRENTLY) lint test-quick || { echo "make test failed: see the step marked *** above" >&2; exit 1; }
 
 .PHONY: test-quick
 test-quick: java binaries $(VENV)/.collected ### make test without lint and types (JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage quick --durations 10 -rfEs
 
+.PHONY: test-changed
+test-changed: ci-setup ## the slower tests that concern your changes (BASE=main; ARGS=--plan lists them; JDK, Maven)
+	$(BIN)/python -m tests.ci --changed $(BASE) $(ARGS)
+
 .PHONY: test-all
-test-all: test test-standard ## all tests but the long and interop ones (about 15 minutes; JDK)
+test-all: test test-standard ### the stages quick and standard of the gate (about 20 minutes; JDK)
 
 .PHONY: test-standard
-test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 11 minutes; JDK)
+test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 15 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage standard --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
-	$(COMPILED) $(PARALLEL) -m '$(TESTS)' -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
+	$(COMPILED) $(PARALLEL) -m '$(TESTS)' --stage quick --stage standard -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
 .PHONY: test-long
-test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ## tests at full size, mutation searches, demos, benchmarks, installs (hours; JDK, Maven)
+test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ### tests at full size, mutation searches, demos, benchmarks, installs (hours; JDK, Maven)
 	FULL_TESTS=1 SPARK_FULL=1 $(PARALLEL) -m 'not interop' $(addprefix --ignore ,tests/long $(KILL_TESTS)) --timeout 3600; status=$$?; \
 	  FULL_TESTS=1 $(COMPILED) $(PARALLEL) -m 'not interop' $(KILL_TESTS) $(BOTH_BUILDS) --timeout 3600 || status=1; \
 	  $(BIN)/pytest tests/long -m long --timeout 3600 $(PYTEST_ARGS) && exit $$status
 
 .PHONY: test-deploy
-test-deploy: setup ## run systemd, Docker, Kubernetes, power cuts and several hosts (root on Debian; installs packages; micromamba)
+test-deploy: setup ### run systemd, Docker, Kubernetes, power cuts and several hosts (root on Debian; installs packages; micromamba)
 	REQUIRE_PROGRAMS=1 $(BIN)/pytest tests/deploy -m '' --durations 20 -rfEs $(PYTEST_ARGS)
 
 .PHONY: coverage
@@ -193,11 +198,11 @@ test-spark: java setup $(VENV)/.quick ### all Spark tests at full size, then a s
 	$(BIN)/python -m bench ingest --mb 100
 
 .PHONY: test-fast
-test-fast: setup ## unit tests that need no JDK
+test-fast: setup ### unit tests that need no JDK
 	$(BIN)/pytest tests/unit tests/test_architecture.py tests/test_links.py tests/test_docs_site.py -m 'not slow and not long and not zookeeper'
 
 .PHONY: test-interop
-test-interop: jdk setup ## test against Apache BookKeeper (about 13 minutes; PEER_VERSION=4.17.3; JDK, Maven)
+test-interop: jdk setup ### the gate's tests against Apache BookKeeper and Kafka (about 8 minutes; PEER_VERSION=4.17.3; JDK, Maven)
 	$(COMPILED) $(PARALLEL) tests/interop tests/broker -m interop --stage interop
 
 .PHONY: test-interop-history
@@ -214,13 +219,22 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.2 and regenerate docs/
 ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
 
 .PHONY: ci
-ci: ci-setup ## test-all, site, test-interop, then a shard of the long tests (about 45 minutes; JDK, Maven)
+ci: ci-setup ## the gate, which every commit must pass; .ci/run also installs its tools (about 30 minutes; root, JDK, Maven)
 	$(BIN)/python -m tests.ci
+
+.PHONY: release
+release: ### run or resume the release set, and only then build the commit's wheel in dist (about 9 hours; root on Debian)
+	@test -z "$$(git status --porcelain)" || { echo "a release is built from a commit: commit or remove your changes" >&2; exit 1; }
+	.ci/run --release
+	rm -rf build/wheel
+	git clone --quiet . build/wheel
+	$(PYTHON) -m venv build/wheel/.venv
+	build/wheel/.venv/bin/pip wheel --no-deps --wheel-dir dist ./build/wheel
 
 # --- Fault campaigns ---
 
 .PHONY: simulate
-simulate: setup ## simulate a cluster under faults (SEEDS=1000 FIRST=0; SEED=n replays one)
+simulate: setup ### simulate a cluster under faults (SEEDS=1000 FIRST=0; SEED=n replays one)
 ifeq ($(origin SEED),command line)
 	$(BIN)/python -m bookkeeper.simulation --seed $(SEED)
 else
@@ -248,7 +262,7 @@ else
 endif
 
 .PHONY: simulate-combined
-simulate-combined: setup ## simulate all workloads, faults and operator procedures together (same variables)
+simulate-combined: setup ### simulate all workloads, faults and operator procedures together (same variables)
 ifeq ($(origin SEED),command line)
 	$(BIN)/python -m bookkeeper.simulation --workload combined --seed $(SEED)
 else
@@ -261,7 +275,7 @@ damage-sweep: setup ### damage each kind of bookie file in each way, on each sto
 
 .PHONY: chaos
 MINUTES ?= 10
-chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1 STORE=zookeeper|etcd TRANSIENT=1)
+chaos: java setup ### inject random faults into a cluster of real processes (MINUTES=10 SEED=1 STORE=zookeeper|etcd TRANSIENT=1)
 	$(BIN)/python -m tests.chaos $(if $(TRANSIENT),--transient) --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
 
 .PHONY: kills
@@ -275,11 +289,11 @@ stream-kills: setup ### kill -9 a stream's writer, reader and bookies (ROUNDS=20
 	$(BIN)/python -m tests.integration.stream_kills --rounds $(ROUNDS) --records $(RECORDS)
 
 .PHONY: broker-kills
-broker-kills: jdk setup ## Kafka's verifiable clients while brokers, bookies and the metadata leader fail (MINUTES=10 SEED=1 STORE=zookeeper|etcd|sqlite)
+broker-kills: jdk setup ### Kafka's verifiable clients while brokers, bookies and the metadata leader fail (MINUTES=10 SEED=1 STORE=zookeeper|etcd|sqlite)
 	$(BIN)/python -m tests.broker.kills --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
 
 .PHONY: deliveries
-deliveries: jdk setup ## compare Kafka clients' delivery reports with the log while three nodes fail (MINUTES=10 SEED=1; etcd)
+deliveries: jdk setup ### compare Kafka clients' delivery reports with the log while three nodes fail (MINUTES=10 SEED=1; etcd)
 	$(BIN)/python -m tests.broker.deliveries --minutes $(MINUTES) --seed $(SEED)
 
 .PHONY: spark-kills
@@ -307,7 +321,7 @@ model: setup ### model-check the protocol, including searches that need gigabyte
 # --- Code and documentation ---
 
 .PHONY: lint
-lint: $(VENV)/.ready ## run ruff and mypy --strict
+lint: $(VENV)/.ready ### run ruff and mypy --strict
 	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy
 
 .PHONY: format
@@ -350,7 +364,7 @@ bench-compare: jdk setup ### full comparison with Apache BookKeeper (hours; PAIR
 	done; exit $$status
 
 .PHONY: bench-main
-bench-main: jdk setup ## the main rows of the comparison (WARM=60; JDK, Maven)
+bench-main: jdk setup ### the main rows of the comparison (WARM=60; JDK, Maven)
 	$(BIN)/python -m bench java --warm $(WARM)
 
 .PHONY: bench-cpu
@@ -376,7 +390,7 @@ $(VENV)/.kafka: $(VENV)/.base
 	@touch $@
 
 .PHONY: bench-kafka
-bench-kafka: jdk setup $(VENV)/.kafka ## the broker compared with Apache Kafka (JDK, Maven)
+bench-kafka: jdk setup $(VENV)/.kafka ### the broker compared with Apache Kafka (JDK, Maven)
 	$(BIN)/python -m bench kafka
 	$(BIN)/python -m bench broker
 
@@ -386,7 +400,7 @@ bench-targets: jdk setup $(VENV)/.kafka ### the speed targets, up to a million l
 
 .PHONY: bench-spark
 SPARK_PAIRS = $(if $(filter command line,$(origin ROUNDS)),--pairs $(ROUNDS))
-bench-spark: jdk setup $(VENV)/.kafka ## the Spark connector compared with Kafka's (ROUNDS=n; JDK, Maven)
+bench-spark: jdk setup $(VENV)/.kafka ### the Spark connector compared with Kafka's (ROUNDS=n; JDK, Maven)
 	$(BIN)/python -m bench topics $(SPARK_PAIRS)
 	$(BIN)/python -m bench table $(SPARK_PAIRS)
 

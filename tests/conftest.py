@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support import seeds
 from tests.support.build import import_uncompiled
 from tests.support.java_classes import java_options
 from tests.support.scale import FULL, scaled
@@ -22,7 +22,7 @@ import_uncompiled()
 
 from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds  # noqa: E402
 
-pytest_plugins = ["tests.ci.plugin"]
+pytest_plugins = ["tests.ci.plugin", "tests.support.isolation"]
 
 # No deadline, because load must not fail a test. Only the full run tries new examples each time.
 settings.register_profile(
@@ -37,6 +37,12 @@ settings.register_profile(
 settings.load_profile("suite")
 
 os.environ.setdefault("JDK_JAVA_OPTIONS", java_options())
+
+# All workers must collect the same seeds, even if a commit is made while they start.
+os.environ[seeds.VARIABLE] = str(seeds.first_seed())
+
+# How full and how slow the machine is says nothing about a cluster.
+os.environ.update(BOOKKEEPER_DOCTOR_DISK_FULL="1", BOOKKEEPER_DOCTOR_SLOW="600")
 
 # Commands under test are interrupted. A shell that starts the tests in the background ignores that, for all below it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -64,22 +70,6 @@ start, and Linux gives each server's session as much CPU time as all of pytest a
 
 def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{name}/") for name in START_FIRST])
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection():
-    """Pause garbage collection, because nearly every object that collecting tests creates stays alive."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.enable()
-
-
-def pytest_collection_finish():
-    """Exempt modules and collected tests from garbage collection, which otherwise dominates short tests."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -97,6 +97,12 @@ PRIVATE_USES_ALLOWED = {
 
 NAMED_TUPLE_API = {"_asdict", "_fields", "_make", "_replace"}
 
+EXAMINED_NODES = {
+    ast.AnnAssign, ast.AsyncFunctionDef, ast.Attribute, ast.Call, ast.ClassDef, ast.FunctionDef, ast.Import,
+    ast.ImportFrom, ast.Name, ast.arg,
+}  # fmt: skip
+"""`Module` skips all other nodes at once, which are most of a tree."""
+
 
 def is_private(name):
     return name.startswith("_") and not name.endswith("__") and name not in NAMED_TUPLE_API
@@ -132,6 +138,8 @@ class Module:
         tree = ast.parse(source or path.read_text())
         self.documented = not tree.body or bool(ast.get_docstring(tree))
         for node in ast.walk(tree):
+            if type(node) not in EXAMINED_NODES:
+                continue
             self._collect_members(node)
             if isinstance(node, ast.Attribute) and node.attr == "driver" and last_name(node.value) != "self":
                 self.driver_uses.append(node.lineno)

@@ -1,1 +1,1 @@
-"""The stages of continuous integration, their order and their time limit. `python -m tests.ci` runs them."""
+"""The gate and the release set: their stages, their order and their time limit. `python -m tests.ci` runs them."""

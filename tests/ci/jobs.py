@@ -70,7 +70,7 @@ def next_job(waiting, running):
     return None if job and running and any(runs_alone(each.name) for each in (job, *running)) else job
 
 
-def run_jobs(jobs, workers, cutoff, grace, clock=time.monotonic):
+def run_jobs(jobs, workers, cutoff, grace, clock=time.monotonic, on_end=lambda job: None):
     first, last = bounds()
     share = (last + 1 - first) // workers
     ranges = {f"{first + share * index}-{first + share * (index + 1) - 1}" for index in range(workers)}
@@ -87,10 +87,12 @@ def run_jobs(jobs, workers, cutoff, grace, clock=time.monotonic):
                 if job.process.poll() is not None:
                     del running[ports]
                     job.conclude()
+                    on_end(job)
                     job.print_result()
     finally:
         for job in running.values():
             job.conclude()
+            on_end(job)
         stop([job.process for job in running.values() if job.process.returncode is None], grace)
         for job in running.values():
             job.print_result()

@@ -1,20 +1,24 @@
-"""The pytest options `--stage`, `--only` and `--progress`."""
+"""The pytest options `--stage`, `--only`, `--shuffle` and `--progress`."""
 
 import json
 import os
+import random
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from .stages import STAGES, may_hold_quick_tests, stage_of
+from .stages import STAGES, by_file, may_hold, stage_of
 
 CAUSES = ".causes"
 NOT_REACHED, NOT_FINISHED = "not reached", "not finished"
 
 
 def pytest_addoption(parser):
-    parser.addoption("--stage", choices=STAGES, help="of the tests that -m selects, run only those of this stage")
+    parser.addoption(
+        "--stage", choices=STAGES, action="append", help="of the tests that -m selects, run only those of these stages"
+    )
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run the files in the random order of this seed")
     parser.addoption("--only", type=Path, help="run only the tests whose ids this JSON file lists")
     parser.addoption("--progress", type=Path, help="append each change of a test's state to this file")
 
@@ -25,7 +29,8 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    if config.option.stage == "quick" and not may_hold_quick_tests(os.path.relpath(collection_path, config.rootpath)):
+    path = os.path.relpath(collection_path, config.rootpath)
+    if config.option.stage and not any(may_hold(stage, path) for stage in config.option.stage):
         return True
     return None
 
@@ -35,18 +40,26 @@ def pytest_collection_modifyitems(config, items):
     def is_selected(item):
         store = item.callspec.params.get("new_store") if hasattr(item, "callspec") else None
         marks = {mark.name for mark in item.iter_markers()}
-        return stage_of(item.nodeid, marks, (*item.fixturenames, store)) == config.option.stage
+        return stage_of(item.nodeid, marks, (*item.fixturenames, store)) in config.option.stage
 
     if config.option.stage:
         select(config, items, is_selected)
     if config.option.only:
         listed = set(json.loads(config.option.only.read_text()))
         select(config, items, lambda item: item.nodeid in listed)
+    if config.option.shuffle is not None:
+        paths = sorted(by_file(item.nodeid for item in items))
+        random.Random(config.option.shuffle).shuffle(paths)
+        ranks = {path: rank for rank, path in enumerate(paths)}
+        items.sort(key=lambda item: ranks[item.nodeid.partition("::")[0]])
 
 
 def select(config, items, is_selected):
-    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
-    items[:] = filter(is_selected, items)
+    selected, deselected = [], []
+    for item in items:
+        (selected if is_selected(item) else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 class Progress:

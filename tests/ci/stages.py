@@ -1,8 +1,13 @@
-"""Assigns each test to exactly one stage. A new test is in `standard` unless its marks or its path say otherwise."""
+"""Assigns each test to exactly one stage. The gate has all stages but `long`, and the release set has them all.
+
+A new test is in `standard`, and so in the gate, unless its marks or its path say otherwise.
+"""
+
+from collections import defaultdict
 
 import pytest
 
-STAGES = ("quick", "standard", "interop", "long")
+STAGES = ("quick", "standard", "interop", "end-to-end", "long")
 
 QUICK = (
     "tests/broker/test_python_clients.py::test_confluent_records_round_trip_and_native_readers_agree",
@@ -15,8 +20,8 @@ QUICK = (
     "tests/releases/test_surface.py",
     "tests/scenarios/",
     "tests/simulation/test_admin.py",
-    "tests/simulation/test_broker.py::test_no_record_or_commit_is_lost_duplicated_or_reordered",
-    "tests/simulation/test_combined.py::test_nothing_is_lost",
+    "tests/simulation/test_combined.py::test_nothing_is_lost[0]",
+    "tests/simulation/test_guarantees.py",
     "tests/simulation/test_seeds.py",
     "tests/simulation/test_streams.py",
     "tests/spark/test_read.py::test_every_column_of_every_entry",
@@ -34,7 +39,6 @@ QUICK = (
     "tests/unit/broker/test_groups.py",
     "tests/unit/broker/test_partitions.py",
     "tests/unit/broker/test_producers.py",
-    "tests/unit/broker/test_topics.py",
     "tests/unit/cli/test_append.py",
     "tests/unit/cli/test_instances.py",
     "tests/unit/cli/test_shell.py",
@@ -53,23 +57,60 @@ QUICK = (
     "tests/unit/test_compiled.py::test_variable_selects_the_build",  # fails if compiling has failed
     "tests/unit/test_config.py",
 )
-"""Prefixes of the test ids in `make test`, which should take about five minutes on two cores."""
+"""Prefixes of the test ids in `make test`, which must take at most five minutes on two cores and always pass."""
+
+TOO_SLOW_FOR_QUICK = (
+    "tests/simulation/test_seeds.py::test_random_seeds_pass[2]",
+    "tests/simulation/test_seeds.py::test_random_seeds_pass[3]",
+    "tests/tables/test_captured.py::test_the_table_has_the_rows_of_the_database[flattened-",
+    "tests/unit/metadata/test_ledger_serde.py::test_any_record_comes_back_equal",
+    "tests/unit/node/test_containers.py::test_crashes_and_losses_form_no_second_cluster_while_one_copy_survives",
+    "tests/unit/streams/test_backup.py",
+    "tests/unit/streams/test_merging.py",
+    "tests/unit/streams/test_windows.py",
+)
+"""These are in `standard`, like the tests marked `slow`."""
 
 NOT_QUICK = {"slow", "zookeeper", "zookeeper_server", "etcd", "etcd_server"}
 INTEROP = ("tests/interop/", "tests/broker/")
 """The directories that `make test-interop` collects."""
 
+END_TO_END = (
+    "tests/deploy/test_whole_path.py::test_the_tables_equal_the_database_after_a_power_cut",
+    "tests/spark/test_tutorial.py::test_a_topic_becomes_a_table_that_follows_it",
+)
+"""The tests that the gate runs although they are marked `long`."""
+
+RELEASE_ONLY = (
+    "tests/integration/test_help_examples.py::test_examples[",
+    "tests/simulation/test_production.py::test_the_cluster_heals[",
+)
+"""Prefixes of the ids of slow tests that the gate leaves out, like those marked `long`. A quicker test of the same
+subject stays in the gate. These name functions or cases, so that a new test in the same file is in the gate."""
+
 
 def stage_of(test_id, marks, needs=()):
     """Return a test's stage. `needs` names its fixtures and its metadata store."""
     if "long" in marks:
+        return "end-to-end" if test_id.partition("[")[0] in END_TO_END else "long"
+    if test_id.startswith(RELEASE_ONLY):
         return "long"
     if "interop" in marks:
         if not test_id.startswith(INTEROP):
             raise pytest.UsageError(f"no stage would run the interop test {test_id}: move it to {' or '.join(INTEROP)}")
         return "interop"
-    return "quick" if test_id.startswith(QUICK) and NOT_QUICK.isdisjoint({*marks, *needs}) else "standard"
+    is_listed = test_id.startswith(QUICK) and not test_id.startswith(TOO_SLOW_FOR_QUICK)
+    return "quick" if is_listed and NOT_QUICK.isdisjoint({*marks, *needs}) else "standard"
 
 
-def may_hold_quick_tests(path):
-    return any(path.startswith(prefix) or prefix.startswith(path) for prefix in QUICK)
+def may_hold(stage, path):
+    """Whether a file or directory must be collected for a stage."""
+    prefixes = {"quick": QUICK, "interop": INTEROP, "end-to-end": END_TO_END}.get(stage, [""])
+    return any(path.startswith(prefix) or prefix.startswith(path) for prefix in prefixes)
+
+
+def by_file(test_ids):
+    files = defaultdict(list)
+    for test_id in test_ids:
+        files[test_id.partition("::")[0]].append(test_id)
+    return files

@@ -2,7 +2,6 @@
 
 import fcntl
 import math
-import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -113,12 +112,17 @@ def test_a_command_that_fails_outside_a_test_fails_the_run(run):
     assert run("def test_passes(): pass", then="false") == (False, ["failed: next"])
 
 
-def test_the_plan_lists_files_without_running_them():
-    path = "tests/long/test_demos.py"
-    command = [sys.executable, "-m", "tests.ci", "--plan", "--paths", path]
-    output = subprocess.check_output(command, cwd=ROOT, text=True)
-    assert output.split()[-1] == path
-    assert f"=== {path}" not in output
+def test_a_seed_shuffles_the_files_but_not_their_tests(run):
+    def order(seed):
+        Path("order").unlink(missing_ok=True)
+        assert run("", f"--shuffle={seed}") == (True, [])
+        return Path("order").read_text().split()
+
+    for name in "abcdef":
+        Path(f"test_{name}.py").write_text(RECORDS_ITS_CASES.format(cases=[f"{name}1", f"{name}2"]))
+    first = order(1)
+    assert first == order(1) != order(2)
+    assert first[1::2] == [each.replace("1", "2") for each in first[::2]]
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from .__main__ import LONG, ROOT, TARGETS
+from .__main__ import GATE, RELEASE_SET, ROOT, TARGETS, parse_arguments, pytest_command
 from .plugin import read_progress
-from .stages import QUICK, stage_of
+from .stages import END_TO_END, QUICK, RELEASE_ONLY, STAGES, TOO_SLOW_FOR_QUICK, stage_of
 
 SAMPLE = """
 import pytest
@@ -24,10 +24,10 @@ INTEROP_SAMPLE = f"{SAMPLE}\npytestmark = pytest.mark.interop"
 
 
 def pytest_commands():
-    """The arguments of each pytest run in CI, without those for parallelism."""
+    """The arguments of each pytest run of the release set that takes new tests, without those for parallelism."""
     make = ["make", "--dry-run", "--old-file=.venv/.quick", "PARALLEL=PYTEST", *TARGETS.values()]
     recipes = subprocess.check_output(make, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    return [*map(shlex.split, re.findall(r"PYTEST ([^|\n]*)", recipes)), LONG[3:]]
+    return [*map(shlex.split, re.findall(r"PYTEST ([^|\n]*)", recipes)), pytest_command("long")[3:]]
 
 
 def test_the_commands_of_ci_select_each_test_once_and_the_data_path_on_both_builds(tmp_path):
@@ -60,11 +60,25 @@ def test_an_interop_test_that_no_stage_collects_is_refused():
         stage_of("tests/unit/test_new.py::test", {"interop"})
 
 
-@pytest.mark.parametrize("prefix", QUICK)
-def test_the_quick_stage_names_existing_tests(prefix):
-    path, _, function = prefix.partition("::")
+def test_the_gate_has_every_stage_but_long_and_the_release_set_has_all():
+    assert parse_arguments([]).stages == GATE
+    assert parse_arguments(["--release"]).stages == RELEASE_SET
+    assert (set(STAGES) - set(GATE), set(STAGES) - set(RELEASE_SET)) == ({"long"}, set())
+
+
+def test_a_new_test_is_in_the_gate_unless_it_is_marked_long():
+    for path in {prefix.partition("::")[0] for prefix in (*RELEASE_ONLY, *END_TO_END)}:
+        assert stage_of(f"{path}::test_new", set()) in GATE
+        assert stage_of(f"{path}::test_new", {"long"}) == "long"
+    assert {stage_of(test_id, {"long"}) for test_id in END_TO_END} == {"end-to-end"}
+
+
+@pytest.mark.parametrize("prefix", [*QUICK, *TOO_SLOW_FOR_QUICK, *END_TO_END, *RELEASE_ONLY])
+def test_the_stages_name_existing_tests(prefix):
+    path, _, function = prefix.partition("[")[0].partition("::")
     assert (ROOT / path).exists()
-    assert not function or re.search(rf"(?<!mark.long)\ndef {function}\(", (ROOT / path).read_text())
+    unmarked = "" if prefix in END_TO_END else "(?<!mark.long)"
+    assert not function or re.search(rf"{unmarked}\n(async )?def {function}\(", (ROOT / path).read_text())
 
 
 def test_the_quick_stage_reaches_every_package():

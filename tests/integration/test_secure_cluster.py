@@ -144,6 +144,24 @@ async def test_profiles_are_created_listed_and_revoked(tmp_path):
         await refused(cluster.run("bookies", "list", "--conf", "app.profile", check=False), "profile app was revoked")
 
 
+async def test_no_port_of_a_node_serves_data_without_credentials(tmp_path):
+    console = free_port()
+    async with joined_cluster(
+        tmp_path, 1, "--broker", "--console", "--console-address", f"127.0.0.1:{console}"
+    ) as cluster:
+        (machine,) = cluster.machines
+        shop, ca = await kafka_profile(cluster, "shop"), tmp_path / "shop.ca.crt"
+        async with bookkeeper.connect(config=ClientConfiguration.from_file(machine.conf)) as client:
+            ledger = await client.create_ledger(ensemble_size=1, write_quorum=1, ack_quorum=1)
+            await ledger.append(b"entry")
+            await ledger.close()
+        for visitor in (Visitor(), Visitor(ca)):
+            assert not await open_ports(machine, cluster, visitor, ledger.id, console), "served without credentials"
+        insider = Visitor(ca, machine.directory / "certs" / "tls.key", shop)
+        served = {"etcd", "peers", "bookie", "broker", "status", "autorecovery", "api", "console"}
+        assert await open_ports(machine, cluster, insider, ledger.id, console) == served
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1500)
 async def test_clients_outlast_a_new_ca_and_no_port_serves_others(tmp_path):

@@ -1,1 +1,1 @@
-"""Demos, benchmarks and installations, run as a user runs them. Part of `make test-long`."""
+"""Demos, benchmarks and installations, run as a user runs them. Part of the release set."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from .table import REPLACED, Row, rows
-
-ROWS = [pytest.param(row, marks=() if row.configuration is REPLACED else pytest.mark.long) for row in rows(big=False)]
+from .table import Row, rows
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.name} | {row.configuration}")
+@pytest.mark.parametrize("row", list(rows(big=False)), ids=lambda row: f"{row.name} | {row.configuration}")
 def test_row(row: Row) -> None:
     row.run()

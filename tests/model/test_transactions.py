@@ -16,7 +16,6 @@ def test_one_producer(outcomes):
     assert explore([script(1, *outcomes)], faults=1) > 500
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("outcomes", ORDERS, ids="-".join)
 def test_two_producers_and_a_fault(outcomes):
     assert explore([script(1, *outcomes), script(3, "commit")], faults=1) > 10_000

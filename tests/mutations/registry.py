@@ -23,9 +23,9 @@ class Stage(Enum):
     """When a mutation's searches run."""
 
     STANDARD = auto()
-    """In `make test-all`. The search takes seconds."""
+    """In the gate. The search takes seconds."""
     LONG = auto()
-    """In `make test-long`."""
+    """In the release set."""
     MANUAL = auto()
     """Only in `make mutations`."""
     RARE = auto()

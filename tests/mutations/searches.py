@@ -7,14 +7,17 @@ merely because the patch no longer fits the code.
 from __future__ import annotations
 
 import inspect
+import os
 import random
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from itertools import count, islice
+from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
@@ -101,6 +104,40 @@ class BrokerScript(Script):
         with pytest.MonkeyPatch.context() as monkeypatch:
             wanted = inspect.signature(self._scenario).parameters.keys() & {"monkeypatch"}
             self._scenario(**dict.fromkeys(wanted, monkeypatch), **self._settings)
+
+
+class GateCase:
+    """A test of the gate that must pass on the real code, and fail with a message that matches `error` with `patch`.
+
+    Each Python process of that test applies the patch as it starts, so the search does not use `applied`.
+    """
+
+    def __init__(self, test_id: str, error: str, patch: Callable) -> None:
+        self.test_id, self._error = test_id, error
+        self._hook = (
+            f"import pytest\nfrom {patch.__module__} import {patch.__name__}\n{patch.__name__}(pytest.MonkeyPatch())\n"
+        )
+
+    def _run(self, hook: str) -> subprocess.CompletedProcess[str]:
+        with tempfile.TemporaryDirectory() as directory:
+            Path(directory, "sitecustomize.py").write_text(hook)
+            environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+            environ |= {"PYTHONPATH": f"{directory}{os.pathsep}{REPOSITORY}", "BOOKKEEPER_COMPILED": "0"}
+            command = [sys.executable, "-m", "pytest", "-x", "--tb=short", f"--basetemp={directory}/tmp", self.test_id]
+            return subprocess.run(command, cwd=REPOSITORY, env=environ, text=True, capture_output=True)
+
+    def detect(self, applied: Applied, first: int = 0, limit: int | None = None) -> str | None:
+        broken = self._run(self._hook)
+        assert "Error in sitecustomize" not in broken.stderr, f"the patch is outdated: {broken.stderr}"
+        if broken.returncode == 0:
+            return None
+        errors = [line.removeprefix("E").strip() for line in broken.stdout.splitlines() if line.startswith("E ")]
+        assert not any(map(OUTDATED.search, errors)), f"the patch is outdated: {errors}"
+        found = [line for line in errors if re.search(self._error, line)]
+        assert found, f"{self.test_id} fails for another reason: {errors or broken.stdout + broken.stderr}"
+        sound = self._run("")
+        assert sound.returncode == 0, f"{self.test_id} also fails without the mutation: {sound.stdout}"
+        return found[0]
 
 
 class Chaos:

@@ -12,6 +12,14 @@ from .record import ARCHIVES, RELEASES, SUFFIX
 CURRENT = Path("current")
 """Stands for a release's directory."""
 
+NEWEST = max(RELEASES, key=lambda release: (release / "surface.txt").stat().st_size)
+"""The release that users upgrade from. Its API is the largest, because no release removes anything."""
+
+
+def is_older(archive):
+    """The gate opens one archive of each older release, and leaves the slow tests of the others to the release set."""
+    return archive.parent != NEWEST
+
 
 def engine_of(archive):
     return archive.name.removesuffix(SUFFIX).partition("-")[2] or None

@@ -13,7 +13,7 @@ from bookkeeper.protocol.digest import digest_for
 from tests.support.waiting import wait_until
 
 from . import cluster, disks
-from .archives import archives, case, engine_of
+from .archives import archives, case, engine_of, is_older
 from .cluster import ENTRIES
 from .disks import NEWER, OPEN, REPLICATED, SINGLE, have_copies
 from .operated import command
@@ -21,8 +21,16 @@ from .operated import command
 VERSION_0_3_0 = "1bcee8a2"
 SUBSTITUTED = ("substituted", "returned", "copying")
 """From 0.4.0 on, the bookie takes the disk back in these states, which takes it half a minute."""
+
+
+def is_long(archive, state):
+    if archive.parent.name == VERSION_0_3_0:  # no other archive has data of this release
+        return (engine_of(archive), state) != ("db", "substituted")
+    return is_older(archive) or engine_of(archive) != "db" or state in SUBSTITUTED
+
+
 CASES = [
-    case(archive, state, long=engine_of(archive) != "db" or (is_later and state in SUBSTITUTED))
+    case(archive, state, long=is_long(archive, state))
     for archive in archives("disks")
     for is_later in [archive.parent.name != VERSION_0_3_0]
     for state in disks.STATES

@@ -17,7 +17,7 @@ from bookkeeper.streams.topics import Topics, read_groups
 from tests.support.waiting import until, wait_until
 
 from . import cluster, operated
-from .archives import archives, case, engine_of
+from .archives import archives, case, engine_of, is_older
 from .cluster import ENTRIES, RECORDS
 from .operated import BATCH, succeeded
 
@@ -31,7 +31,7 @@ FREQUENT_COLLECTION = {
 }
 
 
-@pytest.fixture(params=[*map(case, archives("operated"))])
+@pytest.fixture(params=[case(each, long=is_older(each) or engine_of(each) != "db") for each in archives("operated")])
 def archive(request):
     return request.param
 
@@ -42,7 +42,6 @@ def engine(archive, unpacked):
     return engine_of(archive)
 
 
-@pytest.mark.parametrize("archive", [case(each, long=engine_of(each) != "db") for each in archives("operated")])
 def test_data_survives_background_work(engine):
     with bookkeeper.sync.connect(cluster.URI) as client:
         with cluster.running(client, engine, **FREQUENT_COLLECTION):

@@ -12,7 +12,7 @@ import bookkeeper.sync
 from tests.long.process import ROOT, run
 
 from . import cluster
-from .archives import archives, case, engine_of
+from .archives import archives, case, engine_of, is_older
 from .cluster import ENTRIES, RECORDS
 
 WITHOUT_STREAMS = {"a71b183"}
@@ -21,7 +21,9 @@ WITH_INGEST = {archive.parent for archive in archives("operated")}
 pytestmark = pytest.mark.usefixtures("unpacked")
 
 
-@pytest.mark.parametrize("archive", [*map(case, archives("cluster", "engines"))])
+@pytest.mark.parametrize(
+    "archive", [*map(case, archives("cluster")), *(case(each, long=is_older(each)) for each in archives("engines"))]
+)
 def test_stored_cluster_opens(archive):
     release, engine = archive.parent.name, engine_of(archive)
     with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
@@ -58,7 +60,9 @@ def test_ingest_resumes_from_the_stored_checkpoint(tmp_path):
             assert rows(namespace) == [*cluster.ROWS, {"id": 3, "name": "new"}]
 
 
-@pytest.mark.parametrize("archive", [case(each) for each in archives("engines") if engine_of(each) == "db"])
+@pytest.mark.parametrize(
+    "archive", [case(each, long=is_older(each)) for each in archives("engines") if engine_of(each) == "db"]
+)
 def test_stored_backup_is_restored_and_swapped_disks_are_refused(tmp_path):
     def command(*words):
         return subprocess.run([sys.executable, "-m", "bookkeeper", *words], capture_output=True, text=True)

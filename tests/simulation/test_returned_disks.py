@@ -16,7 +16,7 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.simulation.world.disk import Volume
 from bookkeeper.types import BookieId
-from tests.support.scale import scaled
+from tests.support.scale import first_in_gate, scaled
 from tests.support.substitutes import substitute_regardless
 
 from .healing import healers, names_in
@@ -78,7 +78,7 @@ async def offline(s, command, root):
         s.cluster.machine("b1").kill()
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 @pytest.mark.parametrize("names", [BOOKIES, BOOKIES[:2]], ids=len)
 def test_bookies_that_share_a_long_outage_wait_for_their_disks(engine, names):
     async def scenario(s):
@@ -101,7 +101,7 @@ def test_bookies_that_share_a_long_outage_wait_for_their_disks(engine, names):
     play(scenario, settings=IMPATIENT | {"ledgerStorageClass": engine})
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 def test_a_disk_is_taken_back_with_the_entries_and_fences_of_its_substitute(engine):
     async def scenario(s):
         writers = await written(s)
@@ -121,7 +121,7 @@ def test_a_disk_is_taken_back_with_the_entries_and_fences_of_its_substitute(engi
     play(scenario, settings=IMPATIENT | {"ledgerStorageClass": engine})
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 @pytest.mark.parametrize("temporary", [True, False])
 def test_substituted_disks_supply_the_entries_that_no_bookie_has(engine, temporary, monkeypatch):
     substitute_regardless(monkeypatch, temporary=temporary)
@@ -185,7 +185,7 @@ def test_an_open_ledger_leaves_limbo_only_if_its_former_disk_lacks_nothing(damag
     play(scenario, bookies=1, settings=IMPATIENT)
 
 
-@pytest.mark.parametrize("engine", [DB, SORTED])
+@pytest.mark.parametrize("engine", first_in_gate([DB, SORTED]))
 def test_a_power_loss_at_any_step_of_the_return_loses_no_entry(engine, monkeypatch):
     substitute_regardless(monkeypatch)
 
@@ -264,7 +264,7 @@ def test_a_disk_that_the_operator_has_removed_is_left_alone():
     play(scenario, settings=IMPATIENT)
 
 
-@pytest.mark.parametrize("engine", [DB, SORTED])
+@pytest.mark.parametrize("engine", first_in_gate([DB, SORTED]))
 def test_old_files_block_losses_until_all_of_them_are_read(engine, monkeypatch):
     substitute_regardless(monkeypatch, temporary=False)
 
@@ -354,7 +354,7 @@ async def filled(s, share, copies):
     return ledger_ids
 
 
-@pytest.mark.parametrize("engine", [DB, SORTED])
+@pytest.mark.parametrize("engine", first_in_gate([DB, SORTED]))
 @pytest.mark.parametrize("share", [0.3, 0.6])
 def test_a_disk_is_substituted_only_if_its_data_fits(engine, share):
     async def scenario(s):
@@ -371,7 +371,7 @@ def test_a_disk_is_substituted_only_if_its_data_fits(engine, share):
     play(scenario, settings=SMALL | {"ledgerStorageClass": engine})
 
 
-@pytest.mark.parametrize("engine", [DB, SORTED])
+@pytest.mark.parametrize("engine", first_in_gate([DB, SORTED]))
 @pytest.mark.parametrize("share", [0.6, 0.85])
 @pytest.mark.parametrize("by", ["itself", "command"])
 def test_the_only_copies_return_without_space_for_a_second_copy(engine, share, by, monkeypatch):

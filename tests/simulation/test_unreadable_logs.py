@@ -14,6 +14,7 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NoEntryError
 from bookkeeper.simulation.world import disk as disk_module
+from tests.support.scale import first_in_gate
 
 from .healing import close
 from .scenario import play
@@ -101,7 +102,7 @@ async def with_bad_sector(s, bad_sectors):
     return bk, damaged
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 @pytest.mark.parametrize("trigger", ["read", "read-ahead"])
 def test_one_read_error_repairs_every_entry_in_the_sector(bad_sectors, engine, trigger):
     async def scenario(s):
@@ -155,7 +156,7 @@ def test_a_read_error_that_has_passed_replaces_nothing():
     play(scenario)
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 def test_compaction_reports_a_bad_sector_and_then_frees_the_log(bad_sectors, engine):
     async def scenario(s):
         bk, damaged = await with_bad_sector(s, bad_sectors)
@@ -172,7 +173,7 @@ def test_compaction_reports_a_bad_sector_and_then_frees_the_log(bad_sectors, eng
     play(scenario, settings=settings(engine))
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 @pytest.mark.parametrize("damage", ["first", "last", "truncated"])
 def test_a_lost_entry_log_is_refilled_without_a_read(engine, damage, searches):
     async def scenario(s):
@@ -200,7 +201,7 @@ def test_a_lost_entry_log_is_refilled_without_a_read(engine, damage, searches):
     play(scenario, settings=settings(engine))
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
 @pytest.mark.parametrize("record", ["current", "absent", "garbage"])
 def test_logs_that_were_deleted_on_purpose_are_no_loss(engine, record, searches):
     """Java and earlier releases delete logs without recording that. It costs one search of the index."""

@@ -164,7 +164,7 @@ def references(place: str, text: str, own: str | None = None) -> Iterator[Refere
         return Reference(f"{place}:{line}", " ".join(match[0].split()), page, number, _numbers(rows))
 
     named, end = own, -1
-    for match in _SECTION.finditer(text):
+    for match in _SECTION.finditer(text) if "§" in text else ():  # the pattern is slow, and most files have none
         if match["page"]:
             named = match["page"]
         elif own and not (match["more"] and match.start() == end):

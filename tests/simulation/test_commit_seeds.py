@@ -1,0 +1,29 @@
+"""New runs of the simulation for each commit. `FIRST_SEED` repeats those of another commit.
+
+A failure is a real bug, although perhaps an old one. Turn it into a scripted test (see CONTRIBUTING.md), because the
+next commit runs other seeds and would hide it.
+"""
+
+import pytest
+
+from bookkeeper.simulation.__main__ import replay_command
+from bookkeeper.simulation.runner import run_seed
+from bookkeeper.simulation.workloads.options import Options
+from tests.support.seeds import commit_seeds
+
+RUNS = {
+    "combined": (Options("combined"), 12),
+    "restoring": (Options("combined", restoring=True, production=False), 3),
+    "transacting": (Options("combined", transacting=True, production=False), 2),
+    "broker": (Options("broker"), 3),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"), [(kind, seed) for kind, run in RUNS.items() for seed in commit_seeds(run[1])]
+)
+def test_a_new_seed_passes(kind, seed):
+    options, _ = RUNS[kind]
+    report = run_seed(seed, options)
+    assert report.violation is None, f"replay: {replay_command(options)}{seed}"
+    assert report.steps > 0
