@@ -74,13 +74,13 @@ def a_new_leader_knows_no_producer(monkeypatch):
 
 @breaks(
     "transaction's records all become readable",
-    "tests/unit/broker/test_transactions.py::test_readers_wait_for_the_oldest_transaction_and_skip_aborted_records",
-    "0xy",
+    f"{SIMULATED}::test_a_transaction_across_partitions_and_leaders_is_read_entirely_or_not_at_all",
+    "a part of a transaction is readable",
 )
-def a_new_leader_shows_open_transactions(monkeypatch):
-    from .transactions import a_new_leader_forgets_open_transactions
+def consumers_read_into_an_open_transaction(monkeypatch):
+    from .transactions import the_stable_offset_is_one_too_high
 
-    a_new_leader_forgets_open_transactions(monkeypatch)
+    the_stable_offset_is_one_too_high(monkeypatch)
 
 
 @breaks(
@@ -95,7 +95,7 @@ def spark_reads_aborted_records(monkeypatch):
 @breaks(
     "Spark query writes each row once",
     "tests/unit/spark/test_writing.py::test_a_batch_for_several_streams_is_published_once",
-    r"assert \[False, False\] == \[True, True\]",
+    "Left contains 6 more items",
 )
 def a_repeated_batch_is_written_again(monkeypatch):
     from .sinks import repeated_epochs_are_published_again
@@ -106,7 +106,7 @@ def a_repeated_batch_is_written_again(monkeypatch):
 @breaks(
     "applies each record once",
     "tests/tables/test_exactly_once.py::test_a_second_job_on_the_same_table_doubles_nothing[delta-plain]",
-    "assert",
+    r"assert \[\(0,\), \(0,\)",
 )
 def a_restarted_table_job_ignores_its_checkpoint(monkeypatch):
     from dataclasses import replace
@@ -124,16 +124,10 @@ def a_restarted_table_job_ignores_its_checkpoint(monkeypatch):
 @breaks(
     "equals its PostgreSQL source",
     "tests/tables/test_captured.py::test_the_table_has_the_rows_of_the_database[json-delta-merge-on-read-False]",
-    "assert",
+    r"of row \d+ is .*, not ",
 )
-def an_update_keeps_the_row_before_it(monkeypatch):
-    from bookkeeper.spark.jobs.tables import decoding
-
-    def swapped(event, change_of=decoding.change_of):
-        change = change_of(event)
-        return change._replace(row=event["before"]) if event and event["op"] == "u" and event["before"] else change
-
-    monkeypatch.setattr(decoding, "change_of", swapped)
+def an_update_loses_the_long_values_that_it_omits(monkeypatch):
+    monkeypatch.setattr("bookkeeper.spark.jobs.tables.decoding.unavailable_fields", lambda row: [])
 
 
 @breaks(

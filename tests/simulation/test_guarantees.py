@@ -9,6 +9,7 @@ import asyncio
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from tests.unit.broker.rig import simulated
 from tests.unit.broker.test_restored_transactions import back_up, lose_store
+from tests.unit.broker.test_transactions import end, fetched, producer, send
 
 from .healing import bad_copies, close
 from .scenario import BOOKIES, play, refused
@@ -106,12 +107,30 @@ def test_a_reader_that_resumes_gets_each_record_once_although_writers_and_a_book
 @simulated()
 async def test_a_batch_that_is_sent_again_to_a_new_leader_is_stored_once(k):
     await k.create()
-    producer = await k.producer_id()
+    producer_id = await k.producer_id()
     for sequence, value in enumerate([b"a", b"b", b"c"]):
-        await k.send(value, producer=(producer, 0, sequence))
+        await k.send(value, producer=(producer_id, 0, sequence))
         await k.restart()
-        await k.send(value, producer=(producer, 0, sequence))
+        await k.send(value, producer=(producer_id, 0, sequence))
     assert await k.values() == [b"a", b"b", b"c"], "records are missing or repeated"
+
+
+@simulated()
+async def test_a_transaction_across_partitions_and_leaders_is_read_entirely_or_not_at_all(k):
+    async def check(*expected):
+        await asyncio.sleep(0.5)
+        assert (await fetched(k, 0), await fetched(k, 1)) == expected, "a part of a transaction is readable"
+
+    await k.create(partitions=2)
+    client, committed = await producer(k), ("", "")
+    for first, second, commits in ("x", "y", False), ("a", "b", True):
+        await send(client, first, 0)
+        await k.restart()
+        await send(client, second, 1)
+        await check(*committed)
+        await end(client, commits)
+        committed = (first, second) if commits else committed
+        await check(*committed)
 
 
 @simulated()

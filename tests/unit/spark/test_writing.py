@@ -51,10 +51,10 @@ async def test_a_batch_for_several_streams_is_published_once(namespace: Namespac
     for run in ("0a", "0b"):
         batch = replace(BATCH, run=run)
         messages = [await written(namespace, batch, n, "a", "b") for n in (1, 0)]
-        assert [message.skipped for message in messages] == [run == "0b"] * 2
         await commit(namespace, 7, messages)
         for name in ("a", "b"):
             assert await contents(namespace, name) == [f"{part} {n}".encode() for part in range(2) for n in range(3)]
+        assert [message.skipped for message in messages] == [run == "0b"] * 2
 
 
 async def test_a_batch_is_rewritten_after_a_driver_crash_without_leaking_ledgers(namespace: Namespace) -> None:
