@@ -2,7 +2,8 @@
 
 Garbage: a dropped reader, writer or socket warns when it is collected. So each test's garbage is collected at its end,
 where the warning fails that test. Whatever is still alive then is frozen, and is never collected under a later test.
-Freezing also keeps each collection as small as one test.
+Freezing also keeps each collection as small as one test. A simulation is exempt from the warning, because its crashed
+machines close nothing.
 
 Settings of the process: commands and servers that run inside pytest change log levels, signal handlers, variables and
 the interpreter's tuning, and have no reason to undo that. These are restored after each test and each file.
@@ -20,6 +21,7 @@ from contextlib import contextmanager
 import pytest
 
 SIGNALS = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
+RUNS_BEFORE = pytest.StashKey[int]()
 
 YOUNG_OBJECTS = 50_000
 """Each test ends with a collection anyway. Python's default of 700 slows down tests that allocate much."""
@@ -43,13 +45,24 @@ def pytest_collection():
         gc.enable()
 
 
+def _simulated_runs():
+    loop = sys.modules.get("bookkeeper.simulation.world.loop")
+    return loop.SimulatedLoop.disposed if loop else 0
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    item.stash[RUNS_BEFORE] = _simulated_runs()
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # outermost, because captured log records refer to their arguments
 def pytest_runtest_teardown(item):
     try:
         return (yield)
     finally:
         item.funcargs.clear()
-        if errors := collect_garbage():
+        errors = collect_garbage()
+        if errors and _simulated_runs() == item.stash.get(RUNS_BEFORE, None):
             message = "\n".join(["Finalizers failed in the garbage of this test:", *errors])
             warnings.warn(pytest.PytestUnraisableExceptionWarning(message), stacklevel=1)
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import os
 import subprocess
 import sys
 
@@ -10,6 +11,7 @@ from bookkeeper import ServerConfiguration
 from bookkeeper.runtime.ports import free_port
 from tests.chaos.process import PATIENCE, Process, until
 
+from .commands import run_command
 from .programs import require
 
 COMMAND = sys.executable, "-m", "bookkeeper"
@@ -57,9 +59,9 @@ class JoinedCluster:
 
     async def run(self, *words, check=True):
         """Run a `bookkeeper` command in the cluster's directory. The result's `stdout` includes the error output."""
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        argv = [*COMMAND, *map(str, words)]
-        done = await asyncio.to_thread(subprocess.run, argv, cwd=self.root, text=True, timeout=PATIENCE, **streams)
+        async with asyncio.timeout(PATIENCE):
+            ended = await run_command(words, os.environ, together=True, cwd=self.root)
+        done = subprocess.CompletedProcess(words, ended.code, ended.out.decode())
         assert not (check and done.returncode), f"{words} exited with {done.returncode}:\n{done.stdout}"
         return done
 

@@ -83,6 +83,9 @@ class Runaway(RuntimeError):
 class SimulatedLoop(base_events.BaseEventLoop):
     """The virtual-time event loop of one simulation run. It is not thread-safe."""
 
+    disposed = 0
+    """How many runs of this process have ended. Objects that outlive their run may raise anything when collected."""
+
     def __init__(self, order: random.Random) -> None:
         super().__init__()
         self._virtual_now = 0.0
@@ -263,6 +266,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
 
     def dispose(self) -> None:
         """End the run: close all pending coroutines and the loop, and suppress their errors and warnings."""
+        SimulatedLoop.disposed += 1
         self._check_closed = lambda: None  # clean-up code of crashed machines may still use the loop
         hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         logged = logging.root.manager.disable
