@@ -30,6 +30,7 @@ RELEASE_SET = (*GATE, "long")
 SLOWER = "slower"
 """The only stage of `--paths` and `--changed`: whatever `make test` leaves out of those files."""
 
+NO_TESTS_COLLECTED = 5
 MINUTES = 85
 """Stops a gate that hangs. It is twice what the gate may take on two idle cores, because hosts vary that much."""
 
@@ -98,6 +99,9 @@ def run_files(stage, options, scratch, results):
     progress = scratch / stage
     command = [*pytest_command(stage), "--collect-only", "-q", f"--progress={progress}", *(options.paths or ())]
     (listing,) = run([Job(f"listing the {stage} tests", command, progress)], options)
+    if options.changed and listing.state == "failed" and listing.process.returncode == NO_TESTS_COLLECTED:
+        print("`make test` runs all tests of these files")
+        sys.exit(0)
     if listing.state != "passed":
         return [listing]
     files, jobs = by_file(each for each in listing.tests if each not in results.completed), []

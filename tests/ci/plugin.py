@@ -38,9 +38,11 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(trylast=True)  # after the conftest files have added their marks
 def pytest_collection_modifyitems(config, items):
     def is_selected(item):
-        store = item.callspec.params.get("new_store") if hasattr(item, "callspec") else None
+        case = getattr(item, "callspec", None)
+        needs = (*item.fixturenames, case and case.params.get("new_store"))
+        is_first_case = not (case and any(case.indices.values()))
         marks = {mark.name for mark in item.iter_markers()}
-        return stage_of(item.nodeid, marks, (*item.fixturenames, store)) in config.option.stage
+        return stage_of(item.nodeid, marks, needs, is_first_case=is_first_case) in config.option.stage
 
     if config.option.stage:
         select(config, items, is_selected)

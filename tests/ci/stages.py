@@ -4,6 +4,7 @@ A new test is in `standard`, and so in the gate, unless its marks or its path sa
 """
 
 from collections import defaultdict
+from pathlib import Path
 
 import pytest
 
@@ -81,19 +82,23 @@ END_TO_END = (
 )
 """The tests that the gate runs although they are marked `long`."""
 
-RELEASE_ONLY = (
-    "tests/integration/test_help_examples.py::test_examples[",
-    "tests/simulation/test_production.py::test_the_cluster_heals[",
+LATER_CASES = "[1:]"
+RELEASE_ONLY = frozenset(
+    line for line in Path(__file__).with_name("release_only.txt").read_text().splitlines() if line.startswith("tests/")
 )
-"""Prefixes of the ids of slow tests that the gate leaves out, like those marked `long`. A quicker test of the same
-subject stays in the gate. These name functions or cases, so that a new test in the same file is in the gate."""
+"""Slow tests that the gate leaves out, like those marked `long`. That file describes its lines."""
 
 
-def stage_of(test_id, marks, needs=()):
+def is_release_only(test_id, is_first_case):
+    function = test_id.partition("[")[0]
+    return not RELEASE_ONLY.isdisjoint([test_id, function, *([] if is_first_case else [function + LATER_CASES])])
+
+
+def stage_of(test_id, marks, needs=(), *, is_first_case=True):
     """Return a test's stage. `needs` names its fixtures and its metadata store."""
     if "long" in marks:
         return "end-to-end" if test_id.partition("[")[0] in END_TO_END else "long"
-    if test_id.startswith(RELEASE_ONLY):
+    if is_release_only(test_id, is_first_case):
         return "long"
     if "interop" in marks:
         if not test_id.startswith(INTEROP):

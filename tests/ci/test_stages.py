@@ -73,7 +73,14 @@ def test_a_new_test_is_in_the_gate_unless_it_is_marked_long():
     assert {stage_of(test_id, {"long"}) for test_id in END_TO_END} == {"end-to-end"}
 
 
-@pytest.mark.parametrize("prefix", [*QUICK, *TOO_SLOW_FOR_QUICK, *END_TO_END, *RELEASE_ONLY])
+def test_a_line_of_the_list_moves_a_function_a_case_or_all_cases_but_the_first(monkeypatch):
+    monkeypatch.setattr("tests.ci.stages.RELEASE_ONLY", {"f.py::test_a", "f.py::test_b[y]", "f.py::test_c[1:]"})
+    cases = [(f"f.py::test_{name}[{case}]", case == "x") for name in ("a", "ab", "b", "c") for case in "xy"]
+    moved = [test_id for test_id, is_first in cases if stage_of(test_id, set(), is_first_case=is_first) == "long"]
+    assert moved == ["f.py::test_a[x]", "f.py::test_a[y]", "f.py::test_b[y]", "f.py::test_c[y]"]
+
+
+@pytest.mark.parametrize("prefix", [*QUICK, *TOO_SLOW_FOR_QUICK, *END_TO_END, *sorted(RELEASE_ONLY)])
 def test_the_stages_name_existing_tests(prefix):
     path, _, function = prefix.partition("[")[0].partition("::")
     assert (ROOT / path).exists()

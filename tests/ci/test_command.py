@@ -1,4 +1,4 @@
-"""The command runs whole sets in a small repository, and resumes only the release set."""
+"""The command in a small repository: it runs whole sets or the tests of a change, and resumes only the release set."""
 
 import os
 import subprocess
@@ -88,3 +88,12 @@ def test_only_tests_that_have_passed_are_left_out(tmp_path, state, second, compl
     Results(path).add_tests(job)
     Results(path).add_stage("quick", job)
     assert (Results(path).completed.keys(), Results(path).stages) == (completed, {})
+
+
+def test_a_change_runs_only_the_slower_tests_that_concern_it(repository):
+    assert run(repository, "--changed", "HEAD")[:2] == (0, [])
+    (repository / "tests/test_links.py").write_text("def test_quick(): assert False")
+    assert run(repository, "--changed", "HEAD")[:2] == (0, [])
+    with (repository / "tests/unit/test_long.py").open("a") as file:
+        file.write("# changed")
+    assert run(repository, "--changed", "HEAD")[:2] == (0, ["a", "b"])
