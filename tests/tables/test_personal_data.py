@@ -3,8 +3,7 @@
 import io
 import json
 import math
-import os
-import time
+import re
 
 import fastavro
 import pyarrow.parquet as pq
@@ -22,7 +21,7 @@ TEXT = {"type": "string"}
 
 
 def files_with(folder, text):
-    """Return the files that have a text in their rows, their statistics or their bytes."""
+    """Return the files that have a text in their rows, their statistics or their bytes. `|` separates several texts."""
 
     def content(path):
         data = path.read_bytes()
@@ -31,7 +30,8 @@ def files_with(folder, text):
         return data, path.suffix == ".parquet" and pq.ParquetFile(path).read().to_pylist()
 
     paths = (path for path in folder.rglob("*") if path.is_file())
-    return [path for path in paths if text in (found := str(content(path))) or text.encode().hex() in found]
+    wanted = re.compile("|".join(f"{each}|{each.encode().hex()}" for each in text.split("|")))
+    return [path for path in paths if wanted.search(str(content(path)))]
 
 
 def test_omitted_fields_reach_no_file_even_after_a_rollback(pipeline, tmp_path, caplog):
@@ -161,8 +161,7 @@ def test_a_deleted_row_leaves_an_idle_table_within_seven_days(pipeline, pass_day
         pass_days(days)
         assert not pipeline.run(**OPTIONS).erasure_delays
         assert days != 3 or files_with(pipeline.table / "data", "secret"), "the file was rewritten too early"
-    for path in pipeline.table.glob("_delta_log/*"):  # the library that expires the log has the real clock
-        os.utime(path, (time.time() - 7 * 86_400,) * 2)
+    pass_days(2.1)
     pipeline.run(**OPTIONS)
     assert (files_with(pipeline.table, "secret"), pipeline.rows("name")) == ([], [("kept",)] * 9)
 

@@ -21,7 +21,7 @@ from .columns import KEY, OFFSET, PARTITION, RECORD_COLUMNS, TIMESTAMP, TXID, co
 from .formats import DataFile
 from .index_format import DamagedIndexError, IndexBuilder, IndexReader, hashes_of
 from .keys import IDENTITY, Keys
-from .layout import INDEXES, TableFile, version_of
+from .layout import TableFile, version_of
 from .ordering import SOURCE
 from .registry import connected
 from .rows import RowReader, read_parquet
@@ -45,10 +45,12 @@ class Indexes:
     reader: RowReader
     primary_key: bool
     registry: Mapping[str, str] | None
+    folder: str
 
     def path(self, file: DataFile | TableFile) -> str:
         facts = f"{file.path} {file.size} {self.primary_key} {self.registry is not None}"
-        return f"{INDEXES}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
+        facts += " 2" * self.primary_key  # since release 0.7.0, plain JSON is decoded too
+        return f"{self.folder}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
 
     def _name(self, file: DataFile | TableFile) -> str:
         return f"{self.path(file)} {_sample_hash()}"
@@ -63,7 +65,7 @@ class Indexes:
     def read(self, file: DataFile | TableFile, use: Callable[[IndexReader], T]) -> T:
         """Call `use` with a file's index, and again with a new one if that is damaged."""
         storage, schema = self.reader.storage, INDEXED_RECORD if isinstance(file, DataFile) else INDEXED_NOTE
-        gap = LOCAL_GAP if storage.locate("")[0].type_name == "local" else REMOTE_GAP
+        gap = LOCAL_GAP if storage.is_local else REMOTE_GAP
         try:
             with storage.open(self.path(file)) as source:
                 return use(IndexReader(source, self._name(file), schema, gap))
