@@ -171,10 +171,10 @@ test-changed: ci-setup ## the slower tests that concern your changes (BASE=main;
 	$(BIN)/python -m tests.ci --changed $(BASE) $(ARGS)
 
 .PHONY: test-all
-test-all: test test-standard ### the stages quick and standard of the gate (about 20 minutes; JDK)
+test-all: test test-standard ### the stages quick and standard of the gate (about 22 minutes; JDK)
 
 .PHONY: test-standard
-test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 15 minutes; JDK)
+test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 18 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage standard --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
 	$(COMPILED) $(PARALLEL) -m '$(TESTS)' --stage quick --stage standard -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
@@ -219,7 +219,7 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.2 and regenerate docs/
 ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
 
 .PHONY: ci
-ci: ci-setup ## the gate, which every commit must pass; .ci/run also installs its tools (about 30 minutes; root, JDK, Maven)
+ci: ci-setup ## the gate, which every commit must pass; .ci/run also installs its tools (about 35 minutes; root, JDK, Maven)
 	$(BIN)/python -m tests.ci
 
 .PHONY: release
