@@ -17,7 +17,7 @@ from pyspark.sql import SparkSession
 
 import bookkeeper.sync
 from bookkeeper.spark.jobs.running import map_tasks
-from bookkeeper.spark.jobs.tables import layout, runner
+from bookkeeper.spark.jobs.tables import layout, runner, source
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from tests.support.tables import FORMATS, Pipeline
@@ -138,6 +138,8 @@ def test_a_table_is_exact_after_retried_and_speculated_tasks(remote, cluster, tm
     (place := tmp_path / "attempts").mkdir()
     monkeypatch.setattr(runner, "map_tasks", with_repeated_tasks(place))
     monkeypatch.setattr(layout.packed, "__defaults__", (1,))  # a task for each file
+    for module, name in (layout, "FILE_BYTES"), (layout, "SMALL_BYTES"), (source, "SHARD_BYTES"):
+        monkeypatch.setattr(module, name, 1)
     uri, last = f"distributedlog-{cluster.uri}?namespace=/speculated-{format}", {}
     with bookkeeper.sync.open_namespace(uri, create=True) as namespace:
         pipeline = Pipeline(namespace, uri, "orders", tmp_path / "table", format)
@@ -150,5 +152,7 @@ def test_a_table_is_exact_after_retried_and_speculated_tasks(remote, cluster, tm
             pipeline.run(dead_letters=pipeline.letters, **options)
     assert sorted(pipeline.rows("decode(_key), n")) == sorted((key, row["n"]) for key, row in last.items() if row)
     assert len(pipeline.causes()) == 4
-    expected = {f"{name} {how}" for name in ("Staging", "find", "Writing") for how in ("retried", "speculated")}
-    assert expected | {"resolve retried"} <= {path.name for path in place.iterdir()}
+    stages = "Staging", "find", "resolve", "Writing"
+    assert {f"{name} {how}" for name in stages for how in ("retried", "speculated")} <= {
+        path.name for path in place.iterdir()
+    }

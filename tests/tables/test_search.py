@@ -8,6 +8,7 @@ from bookkeeper.spark.jobs.tables import binding, cleaning, delta_history, erasu
 from bookkeeper.spark.jobs.tables.delta import DeltaFormat
 from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
 from tests.support.scale import scaled
+from tests.support.seeds import commit_seeds
 from tests.support.tables import Pipeline
 
 from .histories import PLACES, History
@@ -15,7 +16,7 @@ from .histories import PLACES, History
 if given := os.getenv("TABLE_SEEDS"):
     SEEDS = range(*map(int, given.split(":")))
 else:
-    SEEDS = [pytest.param(seed, marks=[pytest.mark.long] * (seed >= len(PLACES))) for seed in range(scaled(21, 300))]
+    SEEDS = [*commit_seeds(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(scaled(21, 300)))]
 
 
 @pytest.fixture
