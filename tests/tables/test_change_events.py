@@ -249,3 +249,19 @@ def test_other_keys_are_compared_as_before_and_a_new_kind_is_reported(delta, cap
     (warning,) = delta.run(mode="latest").key_warnings
     assert ("text or bytes and Kafka Connect's JSON" in warning, warning in caplog.text) == (True, True)
     assert delta.rows("n") == [(1,), (2,), (3,)]
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("row", [{"id": 1, "code": 2}, {"code": 2}], ids=["kept", "dropped"])
+def test_a_primary_key_that_moves_to_another_column_stops_the_job(delta, row, together):
+    delta.send(('{"id":1}', event("c", 1, id=1, code=2)), ('{"id":2}', event("c", 2, id=2, code=7)))
+    delta.send(('{"code":2}', event("u", 3, **row)))
+    with pytest.raises(JobError, match=r"the primary key has changed between \((id|code)\) and \((id|code)\)"):
+        delta.run(maxRecordsPerTrigger=2 + together, **OPTIONS)
+
+
+def test_a_renamed_key_column_may_still_arrive_under_its_old_name(delta):
+    for n, name in enumerate(["id", "code", "id", "code"]):
+        delta.send((f'{{"{name}":1}}', event("u", n, **{name: 1}, n=n)))
+        delta.run(**OPTIONS)
+    assert delta.rows("n") == [(3,)]

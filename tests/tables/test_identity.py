@@ -178,3 +178,21 @@ def test_delta_is_refused_in_the_folder_of_a_catalogs_table(iceberg, lake, tmp_p
     iceberg.format, iceberg.table = "delta", tmp_path / "lake/shop/orders"
     with pytest.raises(OptionError, match="another format"):
         iceberg.run()
+
+
+def test_a_rebuilt_table_repeats_no_dead_letter(delta):
+    delta.send_values({"n": 1}, b"bad")
+    assert delta.run(dead_letters=delta.letters, omit="email").remembered_options == "--omit 'email'"
+    delta.table.rename(delta.table.with_name("old"))
+    delta.send_values(b"worse")
+    delta.run(dead_letters=delta.letters, maxRecordsPerTrigger=1)
+    assert rows(delta.letters, "_offset") == [(1,), (2,)]
+
+
+def test_a_delta_table_that_cannot_be_created_fails_at_once(delta, tmp_path):
+    (tmp_path / "file").touch()
+    for delta.table, cause in (tmp_path / "file/table", "Not a directory"), (tmp_path / "a%20b", "would decode the %"):
+        with pytest.raises((JobError, OptionError), match=cause):
+            delta.run(retry_timeout=600)
+    delta.table = tmp_path / "missing/../table"
+    assert delta.run().batches == 1

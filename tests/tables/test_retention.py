@@ -122,7 +122,7 @@ def test_files_that_an_earlier_release_has_missed_are_deleted_or_reported(delta,
     owner.clean_log(lambda _: True)
     (delay,) = delta.run(mode="latest").erasure_delays
     (left,) = files_with(delta.table, "secret-1")
-    assert f"no version names {left.name}" in delay
+    assert f"has not written {left.name}," in delay
     left.unlink()
     assert not delta.run(mode="latest").erasure_delays
 

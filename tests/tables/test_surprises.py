@@ -73,6 +73,14 @@ def test_a_commit_that_is_overwritten_after_the_next_is_repeated(delta, monkeypa
     assert "has overwritten a commit" in caplog.text
 
 
+def test_the_commit_that_has_enabled_deletion_vectors_may_be_lost(delta):
+    for records in KEYS, [("0", {"n": 1})]:
+        step(delta, *records, updates="merge-on-read")
+    DeltaOwner(delta.table).commit(number=1)
+    delta.run(mode="latest", retry_timeout=600)
+    assert updated(delta) == (9, 9, 1)
+
+
 def test_a_lost_commit_under_the_owners_change_stops_the_job_until_a_restore(delta):
     for records in KEYS, [("a", {"n": 1})], [("b", {"n": 10})]:
         step(delta, *records)

@@ -145,7 +145,8 @@ class BatchWriter:
             return None
         state, doubtful = self._report_doubtful_nulls(state, staged)
         letters = [file for each in staged for file in each.dead_letter_files]
-        replaying = state.replaying and (batch.complete_as_of is None or bool(letters))
+        is_rebuilt = not state.offset and self.dead_letters is not None and self.dead_letters.format.file_count() > 0
+        replaying = (state.replaying or is_rebuilt) and (batch.complete_as_of is None or bool(letters))
         state = replace(
             state, subscriber=subscriber, offset=batch.end.to_json(), dead_letters=letters, replaying=replaying
         )

@@ -48,13 +48,14 @@ class Binding:
         remedy = "To continue the old table, give it its name back, or start the job with its new name"
         if found is None:
             remedy += ". A new start with this name creates a table, and reads the source again"
-        if flags := self._flags():
+        if flags := self.flags():
             remedy += f". Only the old table remembers {flags}, so repeat that for another"
         if self.subscriber:
             remedy += f". Its subscriber {self.subscriber} holds back retention until you delete that or it advances"
         raise JobError(f"the table {self.name} {event} while the job was running. {remedy}")
 
-    def _flags(self) -> str:
+    def flags(self) -> str:
+        """Return the remembered options as a command line has them."""
         flags = []
         for name in _REMEMBERED:
             flag, value = f"--{name.replace('_', '-')}", self.options.get(name)

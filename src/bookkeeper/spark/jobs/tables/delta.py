@@ -43,7 +43,7 @@ from .columns import (
 from .conversions import YEARS_1_TO_9999
 from .deletion_vectors import read_vector, write_vectors
 from .delta_history import CLEANED, DeltaHistory
-from .delta_log import PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
+from .delta_log import LOG, PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
 from .delta_store import DeltaStore
 from .exchange import RowNumbers
 from .failures import CommitConflictError
@@ -56,6 +56,7 @@ from .storage import Storage
 
 LOG_SECONDS = 3600.0
 """How long a commit waits for a checkpoint in a table that erases rows."""
+_FILE = ("path", "size", "partitionValues", "deletionVector")
 _FEED_COLUMNS = {CHANGE_TYPE, "_commit_version", "_commit_timestamp"}
 _DERIVED = b"bookkeeper.partition"
 """In the metadata of a partition column that the job computes: the transform, a space, and the source column."""
@@ -72,7 +73,7 @@ class DeltaFormat(TableFormat):
     def __init__(self, location: str, binding: Binding) -> None:
         place, self.binding = locate(location), binding
         self._store = DeltaStore(place)
-        self.name, self.storage = place.name, Storage(str(place))
+        self.name, self.storage = place.name, Storage(place.name if place.is_local else str(place))
         self._log = DeltaLog(self.storage, self._store)
         self._history = DeltaHistory(self.storage, self._store, self._log)
         self._number = self._synced = -1
@@ -111,6 +112,8 @@ class DeltaFormat(TableFormat):
 
     def _create(self, initial: DataType) -> DeltaTable:
         check_unused_folder(self.storage, self.name)
+        if self._store.is_local:  # `deltalake` would not tell a denial from an outage
+            self.storage.locate("")[0].create_dir(f"{self.name}/{LOG}")
         self.storage.delete([CLEANED])
         table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options)
         self.binding.check(str(table.metadata().id))
@@ -178,7 +181,12 @@ class DeltaFormat(TableFormat):
         cause = f"another writer has overwritten a commit of the job in {self.name}, before version {gap.number}"
         present = self._open()
         assert present is not None
-        old, new = ({as_json(each): each for _, each in self._listing(table)} for table in (before, present))
+        old, new = ({self._key(each): each for _, each in self._listing(table)} for table in (before, present))
+        for entry in filter(None, map(self._log.read, range(gap.number, self._number + 1))):
+            # The library hides deletion vectors if the lost commit has enabled them.
+            for each in entry.of("remove"):
+                new.pop(self._key(each), None)
+            new |= {self._key(each): {name: each[name] for name in _FILE if name in each} for each in entry.of("add")}
         added, removed = ([one[key] for key in one.keys() - other.keys()] for one, other in ((old, new), (new, old)))
         paths = (path for each in added for path in self._history.paths(each))
         if not replays or not all(self.storage.info(path).is_file for path in paths):
@@ -196,6 +204,11 @@ class DeltaFormat(TableFormat):
         self.confirm()
         self._log.write(self._number + 1, actions)
         raise CommitConflictError(f"{cause}, so the job has restored the version before, and reads on from there")
+
+    def _key(self, action: Action) -> tuple[Any, ...]:
+        """Return what identifies a file in the log."""
+        vector = action.get("deletionVector") or {}
+        return self._history.path(action["path"]), vector.get("pathOrInlineDv"), vector.get("offset")
 
     def files(self) -> list[DataFile]:
         return list(self._actions())
@@ -369,7 +382,10 @@ class DeltaFormat(TableFormat):
         kept = rules.log_retention(self._settings) + 3 * LOG_SECONDS
         settings = f"{rules.LOG_RETENTION} and {rules.LOG_CLEANUP}"
         if kept > seconds:
-            return [f"Delta's log keeps each file's least and greatest values; check {settings}"]
+            return [
+                f"Delta's log keeps each file's least and greatest values; check {settings}, or raise the limit to "
+                "twice the log's retention plus six hours"
+            ]
         if kept + self.retention <= seconds:
             return []
         checkpoints = self._history.log_files().checkpoints

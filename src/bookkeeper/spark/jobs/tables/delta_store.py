@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cached_property
 from typing import Any
 from urllib.parse import parse_qsl
@@ -23,6 +24,8 @@ class DeltaStore:
                 f"a Delta table must be in a folder, on S3 or on Azure, not at {place.name}; "
                 "use --format iceberg with a catalog there"
             )
+        if place.is_local and re.search(r"%[0-9A-Fa-f]{2}", place.name):
+            raise OptionError(f"Delta's libraries would decode the % in {place.name}; choose another folder")
         self.name, self.is_local, self._place = place.name, place.is_local, place
         self.options = {} if place.is_local else _s3_options(place) if place.is_s3 else azure.storage_options(place)
 

@@ -73,10 +73,8 @@ def _unproven_files(table: Table, seconds: float) -> list[str]:
             f"the folder {table.format.storage.location} also has the table of {others[0]}, so the job keeps files "
             "that may be either's; if that table was dropped, delete its metadata files, and otherwise use a new table"
         ]
-    return [
-        f"no version names {min(kept)} or {len(kept) - 1:,} other files, which the job has not written; "
-        "delete them with VACUUM or remove_orphan_files"
-    ]
+    files = min(kept) + f" and {len(kept) - 1:,} more" * (len(kept) > 1)
+    return [f"the job has not written {files}, which no version names; delete what is the table's, and move the rest"]
 
 
 def report_delays(table: Table) -> tuple[str, ...]:
@@ -90,7 +88,10 @@ def report_delays(table: Table) -> tuple[str, ...]:
     elif (table.state.tombstones or table.state.pending) and NOTE_SECONDS + history > min(
         left, table.erase_after - NOTE_SECONDS
     ):
-        delays.append("the job remembers a deleted key for one to two days, so that no late record restores it")
+        delays.append(
+            "the job remembers a deleted key for one to two days, so that no late record restores it; "
+            "raise the limit to two days more than the history"
+        )
     for each in delays:
         table.notify(f"deleted data can outlast --erase-after, because {each}")
     return tuple(delays)

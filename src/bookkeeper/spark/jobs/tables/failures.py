@@ -6,6 +6,8 @@ a bad record or option, and every other error is retried.
 
 from __future__ import annotations
 
+import re
+
 from ....errors import BookieRequestError, BookKeeperError
 from ...errors import JobError, OptionError, ReplicasUnavailableError, is_outage
 
@@ -58,6 +60,7 @@ def classified(error: Exception, subject: str = "") -> BookKeeperError:
     if isinstance(error, BookKeeperError):
         return error
     text = str(error) if isinstance(error, OSError) else f"{type(error).__name__}: {error}"
+    text = re.sub(r"\x1b\[[\d;]*m", "", text)  # `deltalake` colours its errors
     found = (DeniedError if isinstance(error, _DENIALS) else TransientError)(subject + text)
     found.__cause__ = error
     return found

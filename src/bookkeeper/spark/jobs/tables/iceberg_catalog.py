@@ -101,6 +101,8 @@ def _taken_location(catalog: Catalog, name: str, schema: Schema) -> str | None:
     """Return the folder that a catalog would give a new table, if it has another table's files."""
     try:
         staged = catalog.create_table_transaction(name, schema, properties=dict(_PROPERTIES))._table
+    except ValueError as error:  # no warehouse is set
+        raise BadAccessError(f"cannot create {name}: {error}; check the catalog's settings") from None
     except (exceptions.RESTError, NotImplementedError) as error:
         if _is_overload(error):
             raise

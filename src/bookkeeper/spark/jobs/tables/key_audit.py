@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -39,8 +40,8 @@ class _Audit:
     version: int
     shards: int
 
-    def read(self, files: Sequence[DataFile]) -> tuple[set[str], Exchange]:
-        """Return the kinds of some files' keys, and their hashes by shard."""
+    def read(self, files: Sequence[DataFile]) -> tuple[set[str], set[str], Exchange]:
+        """Return the kinds of some files' keys, the names of those with one column, and their hashes by shard."""
         storage, batches = self.reader.storage, []
         with connected(self.registry) as registry:
             keys = Keys(registry, primary_key=True)
@@ -51,7 +52,11 @@ class _Audit:
                     batches.append(pa.record_batch(hashes, _HASHES))
         hashed = pa.Table.from_batches(batches, _HASHES)
         slots = by_shard(hashed, hashed["first"].to_numpy(), self.shards)
-        return keys.kinds, Exchange.write(storage, self.version, slots, self.shards)
+        return (
+            keys.kinds,
+            {each[0] for each in keys.columns if len(each) == 1},
+            Exchange.write(storage, self.version, slots, self.shards),
+        )
 
     def count(self, unit: Sequence[Piece | bytes]) -> int:
         """Count the keys of one shard that have several rows."""
@@ -68,10 +73,11 @@ def audit_keys(table: Table, registry: Mapping[str, str] | None, *, again: bool)
     size = total_size(files)
     audit = _Audit(table.reader, registry, table.next_version(), min(math.ceil(size / FILE_BYTES), _MAX_SHARDS))
     found = table.run(packed(files), audit.read, size)
-    exchanges = [exchange for _, exchange in found]
+    exchanges = [exchange for *_, exchange in found]
     counts = table.run([pieces(exchanges, shard) for shard in range(audit.shards)], audit.count, total_size(exchanges))
-    kinds = sorted({kind for some, _ in found for kind in some})
-    table.rearrange(replace(state, key_kinds=kinds, duplicate_keys=sum(counts) or None))
+    kinds = sorted({kind for some, _, _ in found for kind in some})
+    names = sorted({name for _, some, _ in found for name in some})
+    table.rearrange(replace(state, key_kinds=kinds, key_names=names, duplicate_keys=sum(counts) or None))
 
 
 def key_faults(state: State) -> list[str]:
@@ -99,15 +105,30 @@ def with_keys(table: Table, state: State, staged: Sequence[Staged]) -> tuple[Sta
             f"table {name}: the key's encoding has changed between {KINDS[pair[0]]} and {KINDS[pair[1]]}, which cannot "
             f"be compared; check the connector's key.converter and --registry, or {_NEW_TABLE}"
         )
-    seen = {names for each in keys for names in each.columns}
-    seen |= set() if state.key_columns is None else {tuple(state.key_columns)}
-    if len(seen) > 1:
-        first, second, *_ = (", ".join(names) or "one column" for names in sorted(seen))
-        raise JobError(f"table {name}: the primary key has changed between ({first}) and ({second}); {_NEW_TABLE}")
+    state = _with_key_columns(table, state, [item for each in keys for item in each.columns.items()])
     every, warnings = sorted(kinds.union(known)), []
     if len(every) > max(1, len(known)) and not state.job["debezium"]:
         warnings.append(
             f"its keys are now {' and '.join(KINDS.get(each, each) for each in every)}; a key that has changed its "
             "kind neither replaces nor deletes its earlier row, so use a new table if a serializer has changed"
         )
-    return replace(state, key_columns=min(seen, default=None), key_kinds=every), warnings
+    return replace(state, key_kinds=every), warnings
+
+
+def _with_key_columns(table: Table, state: State, found: Sequence[tuple[tuple[str, ...], set[str]]]) -> State:
+    """Remember the primary key's columns. A single one may get a new name, but not that of another column."""
+    column, known = partial(table.naming.column, ()), set(state.key_names or ())
+    names = known.union(fields[0] for fields, _ in found if len(fields) == 1)
+    seen = {fields if len(fields) > 1 else () for fields, _ in found}
+    seen |= set() if state.key_columns is None else {tuple(state.key_columns)}
+    changes = [[", ".join(fields or sorted(names)) or "one column" for fields in sorted(seen)]] * (len(seen) > 1)
+    for (name, *others), valued in (each for each in found if each[0]):
+        rivals = [each for each in names if column(each) != column(name) and not others]
+        was_value = name not in known and column(name) in table.state.inferred
+        changes += [[each, name] for each in sorted(rivals) if column(each) in valued or (was_value and each in known)]
+    if changes:
+        first, second, *_ = changes[0]
+        raise JobError(
+            f"table {table.format.name}: the primary key has changed between ({first}) and ({second}); {_NEW_TABLE}"
+        )
+    return replace(state, key_columns=min(seen, default=None), key_names=sorted(names) or None)

@@ -80,7 +80,7 @@ class Keys:
         self._registry, self._primary_key, self._wrappers = registry, primary_key, Wrappers(keys=True)
         self._shapes: dict[int, tuple[Shape, str]] = {}
         self.columns: set[tuple[str, ...]] = set()
-        """The column names of each primary key that was decoded. They are omitted if there is only one."""
+        """The column names of each primary key that was decoded."""
         self.kinds: set[str] = set()
 
     def identities(self, keys: pa.Array) -> pa.Array:
@@ -131,7 +131,7 @@ class Keys:
             self.kinds.add("value")
             return f" {self._text(value)}".encode()
         names = sorted(value)
-        self.columns.add(tuple(names) if len(names) > 1 else ())
+        self.columns.add(tuple(names))
         self.kinds.add("json" if shape is None else self._kind_of(shape))
         return f" {self._text([value[name] for name in names])}".encode()
 

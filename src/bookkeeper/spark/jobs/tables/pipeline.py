@@ -193,7 +193,8 @@ class Pipeline:
         if time.monotonic() >= self._blockages_due if self.plan.follow else not more:
             self._report_blockages(source.blockages(reached))
         self.succeeded = time.time()
-        self.report = replace(self.report, holds_retention=source.holds_retention)
+        remembered = table.format.binding.flags()
+        self.report = replace(self.report, holds_retention=source.holds_retention, remembered_options=remembered)
         self._update(table, lag=source.lag(reached))
         return more
 
@@ -245,8 +246,10 @@ def _format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
 
         found: TableFormat = DeltaFormat(table, binding)
     else:
-        from .iceberg import IcebergFormat
-
+        try:
+            from .iceberg import IcebergFormat
+        except Exception as error:  # importing PyIceberg reads its configuration
+            raise OptionError(f"cannot load PyIceberg; check the file .pyiceberg.yaml: {error}") from None
         found = IcebergFormat(table, plan.catalog, binding)
     if plan.catalog is None and binding.identity is None and _has_other_format(table, plan.format):
         raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")

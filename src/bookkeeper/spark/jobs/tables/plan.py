@@ -185,6 +185,8 @@ class TableReport:
     """Why a key may have several rows."""
     duplicate_keys: int = 0
     """The primary keys that had several rows when the run started."""
+    remembered_options: str = ""
+    """The options that the table applies in every run, as a command line has them."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the report as JSON values."""

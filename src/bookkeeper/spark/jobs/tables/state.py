@@ -47,7 +47,7 @@ class State:
     spare_files: int = 0
     """How many files can be added before a partition may have too many small ones."""
     replaying: bool = False
-    """Whether records are read again after a rollback, so that their dead letters may exist."""
+    """Whether records are read again after a rollback or for a new table, so that their dead letters may exist."""
     long_fields: Mapping[str, bool] = field(default_factory=dict)
     """The value of `LongValues.fields`."""
     audited: bool | None = None
@@ -55,7 +55,9 @@ class State:
     checked_fields: Sequence[str] | None = None
     """The omitted fields that had a value other than the key."""
     key_kinds: Sequence[str] | None = None
-    """The kinds of all keys that were stored. Release 0.6.0 drops this field and the next when it commits."""
+    """The kinds of all keys that were stored. Release 0.6.0 drops this field and the next two when it commits."""
+    key_names: Sequence[str] | None = None
+    """Every name that a primary key of one column has had."""
     duplicate_keys: int | None = None
     """How many primary keys had several rows at the last audit."""
 
@@ -80,6 +82,7 @@ _ADDED = (
     "audited",
     "checked_fields",
     "key_kinds",
+    "key_names",
     "duplicate_keys",
 )
 STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=3)

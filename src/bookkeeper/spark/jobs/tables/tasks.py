@@ -23,7 +23,7 @@ from ...errors import JobError
 from ...streaming.partitions import Partition
 from ...streaming.stream_options import StreamOptions
 from ...streaming.tasks import read_streams
-from .columns import CHANGE_TYPE, HEADERS, HEADERS_TYPE, KEY, RECORD_COLUMNS, Columns, conformed, schema_of
+from .columns import CHANGE_TYPE, DELETED, HEADERS, HEADERS_TYPE, KEY, RECORD_COLUMNS, Columns, conformed, schema_of
 from .decoding import CHANGE, DEAD_LETTER, EVENT, REKEYED, UNAVAILABLE, VALUE, Decoding, RecordDecoder
 from .exchange import Exchange, RowNumbers, by_shard, shards_of
 from .formats import DataFile, FileLayout
@@ -74,7 +74,8 @@ class StagedKeys(NamedTuple):
     changes: Exchange
     ranges: list[KeyRange]
     kinds: set[str]
-    columns: set[tuple[str, ...]]
+    columns: dict[tuple[str, ...], set[str]]
+    """The fields of each primary key. For a single one, also the columns in which its first row has values."""
     omits: bool
     """Whether a row has values that only an earlier one can supply."""
     links: bool
@@ -149,7 +150,21 @@ class Staging:
         hashes, exchanged = (Exchange.write(self.storage, self.version, each, self.shards) for each in slots)
         ranges = ranges_of(rows, registry=self.registry is not None)
         omits, links = changes[UNAVAILABLE].null_count < len(changes), bool(pc.any(changes[REKEYED]).as_py())
-        return StagedKeys(hashes, exchanged, ranges, keys.kinds, keys.columns, omits=omits, links=links)
+        return StagedKeys(hashes, exchanged, ranges, keys.kinds, _key_columns(rows, keys), omits=omits, links=links)
+
+
+def _key_columns(batches: Sequence[pa.RecordBatch], keys: Keys) -> dict[tuple[str, ...], set[str]]:
+    found: dict[tuple[str, ...], set[str]] = {names: set() for names in keys.columns}
+    wanted = {names for names in found if len(names) == 1}
+    for rows in batches:
+        for number in np.flatnonzero(pc.invert(rows[DELETED])).tolist():
+            if not wanted:
+                return found
+            key = keys.value(rows[KEY][number].as_py())
+            if isinstance(key, dict) and (names := tuple(key)) in wanted:
+                wanted.remove(names)
+                found[names] = {name for name, value in rows[VALUE][number].items() if value.is_valid}
+    return found
 
 
 class Input(NamedTuple):
