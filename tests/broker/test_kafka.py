@@ -3,13 +3,14 @@
 import asyncio
 import re
 import subprocess
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import confluent_kafka as ck
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
+from bookkeeper.runtime.ports import free_port
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.waiting import wait_until
 
@@ -17,6 +18,7 @@ from . import java
 from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
 from .differential.consumer_groups import send_heartbeats
 from .differential.fetch_sessions import fetch_in_sessions
+from .differential.leader_epochs import watch_epochs
 from .differential.merging import opened_namespace
 from .differential.permitted import PERMITTED
 from .differential.steps import Step, generate
@@ -31,7 +33,7 @@ def test_the_manual_lists_every_permitted_difference():
 
 
 @pytest.mark.interop
-@pytest.mark.parametrize(("version", "sequences"), [(java.VERSION, 40), ("3.9.1", 20)])
+@pytest.mark.parametrize(("version", "sequences"), [(java.NEWEST, 40), ("3.9.1", 20)])
 def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
     async def compare(comparison):
         await comparison.prepare()
@@ -41,6 +43,7 @@ def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
                 assert not (report := await comparison.check(seed)), report
         for seed in range(0 if comparison.kafka_3 else 10):
             await comparison.check_histories(fetch_in_sessions, seed)
+        for seed in range(0 if comparison.kafka_3 else 20):
             await comparison.check_histories(send_heartbeats, seed)
         assert comparison.counts["merged segments"]
         assert comparison.counts["ended early"] < sequences / 2
@@ -50,6 +53,21 @@ def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
         EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
     ):
         asyncio.run(compare(Comparison(ours.bootstrap_servers, kafka)))
+
+
+@pytest.mark.interop
+@pytest.mark.long
+def test_the_same_changes_raise_a_leader_epoch_as_in_kafka(tmp_path):
+    with EmbeddedCluster(1, brokers=2, broker_settings=OUR_SETTINGS) as cluster:
+        first = cluster.bootstrap_servers.partition(",")[0]
+        ours = asyncio.run(watch_epochs(first, 2, lambda: cluster.stop_broker(1)))
+    settings = KAFKA_SETTINGS | {"broker.session.timeout.ms": 15_000}
+    options = {"settings": settings, "version": java.NEWEST, "controller": f"127.0.0.1:{free_port()}"}
+    (tmp_path / "second").mkdir()
+    with kafka_server(tmp_path, **options) as first, ExitStack() as second:
+        second.enter_context(kafka_server(tmp_path / "second", node_id=2, **options))
+        kafkas = asyncio.run(watch_epochs(first, 2, second.close))
+    assert ours == kafkas == [{(False, 0)}] * 3 + [{(False, 0), (True, 1)}]
 
 
 async def test_a_sequence_is_shrunk_to_the_steps_that_cause_its_difference():

@@ -12,6 +12,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from bookkeeper.simulation.workloads.broker.members import Member
 from bookkeeper.streams.topics import OldBrokerError, Topics, read_brokers
 from bookkeeper.streams.topics.members import LEVEL
 from bookkeeper.testing import EmbeddedCluster
@@ -98,14 +99,15 @@ def listed(configs):
 
 
 @asynccontextmanager
-async def old_brokers(tmp_path, commit):
+async def old_brokers(tmp_path, commit, upgraded=False):
     await asyncio.to_thread(
         subprocess.run, f"git archive {commit} src | tar x -C '{tmp_path}'", shell=True, cwd=ROOT, check=True
     )
     async with AsyncExitStack() as stack:
         uri = stack.enter_context(EmbeddedCluster(3)).uri
         client = await stack.enter_async_context(bookkeeper.connect(uri))
-        await forget_format_level(client)
+        if not upgraded:
+            await forget_format_level(client)
         namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client, create=True))
         upgrade = Upgrade(stack, tmp_path, uri, namespace)
         await upgrade.start(0, "old"), await upgrade.start(1, "old")
@@ -113,6 +115,37 @@ async def old_brokers(tmp_path, commit):
         upgrade.consumer.assign([ck.TopicPartition("old", partition, 0) for partition in range(PARTITIONS)])
         yield upgrade
     assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]
+
+
+@pytest.mark.long
+async def test_epochs_and_members_survive_brokers_of_release_0_6_0_that_come_and_go(tmp_path):
+    async def leaders(index=0):
+        response = await upgrade.client.call(upgrade.addresses[index], "Metadata", topics=[{"name": "old"}])
+        return [(each["leader_id"], each["leader_epoch"]) for each in response["topics"][0]["partitions"]]
+
+    async def agree():
+        return await leaders(0) == await leaders(1)
+
+    async with old_brokers(tmp_path, "163ea8e2", upgraded=True) as upgrade:
+        await upgrade.check(levels := [4, 4])
+        members = [Member(upgrade.client, f"new-{each}", "m", subscribed_topic_names=["old"]) for each in GROUPS]
+        before = await leaders()
+        for step, (index, release) in enumerate(
+            [(0, "new"), (1, "new"), (0, "old"), (1, "old"), (1, "new"), (0, "new")]
+        ):
+            await upgrade.start(index, release)
+            levels[index] = LEVEL if release == "new" else 4
+            await upgrade.check(levels)
+            await until(agree, "the brokers to agree")
+            pairs = zip(before, before := await leaders(), strict=True)
+            assert all(new == old or new[1] > old[1] for old, new in pairs)
+            for member in members:  # each release loads what the other has stored
+                member.fields["rack_id"], member.owned = f"rack-{step}", member.assigned
+                response = await upgrade.client.retry(member.heartbeat)
+                assert (response["error_code"], len(member.assigned)) == (Code.NONE, PARTITIONS)
+            if levels == [LEVEL, LEVEL]:
+                await upgrade.create(0, f"other-{step}", {})
+                assert await leaders() == before
 
 
 @pytest.mark.long

@@ -34,8 +34,7 @@ class Sent:
 class Client:
     """A process that produces a record for each line `TOPIC PARTITION NUMBER`, and consumes the topic `KEPT`.
 
-    It prints `delivered NUMBER OFFSET`, `failed NUMBER ERROR` and `consumed PARTITION OFFSET`. librdkafka's also prints
-    `deadlocked COUNT consumer` when it replaces its consumer.
+    It prints `delivered NUMBER OFFSET`, `failed NUMBER ERROR` and `consumed PARTITION OFFSET`.
     """
 
     def __init__(self, log, command):
@@ -77,8 +76,6 @@ class Client:
             self.positions[number] += 1
         elif event == "delivered":
             self.outstanding.pop(number).offset = int(result)
-        elif event == "deadlocked":
-            print(f"         the consumer of {self.name} has deadlocked, and was replaced", flush=True)
         else:
             for each in self.outstanding.values() if result in TIMEOUTS else ():
                 each.may_repeat = True

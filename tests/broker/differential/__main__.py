@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bookkeeper.testing import EmbeddedCluster
 
-from ..java import VERSION
+from ..java import NEWEST
 from ..java.server import kafka_server
 from . import transactions
 from .acls import acl_comparison
@@ -44,7 +44,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1000)
-    parser.add_argument("--kafka", default=VERSION, help="a release, or HOST:PORT of a server with KAFKA_SETTINGS")
+    parser.add_argument("--kafka", default=NEWEST, help="a release, or HOST:PORT of a server with KAFKA_SETTINGS")
     parser.add_argument(
         "--broker", help="HOST:PORT of a broker with OUR_SETTINGS; by default one is started, which also merges"
     )

@@ -24,7 +24,12 @@ SETTINGS = {
     "offsets.topic.num.partitions": 1,
 }
 OUR_SETTINGS = SETTINGS | {"tail.cache.bytes": 2000}  # so that fetches read from both the cache and the bookies
-KAFKA_SETTINGS = SETTINGS | {"log.retention.ms": -1, "group.coordinator.append.linger.ms": 0}
+KAFKA_SETTINGS = SETTINGS | {
+    "log.retention.ms": -1,
+    "group.coordinator.append.linger.ms": 0,
+    "group.consumer.assignment.interval.ms": 0,  # these two would make the time of an assignment arbitrary
+    "group.consumer.assignor.offload.enable": "false",
+}
 
 FIRST_IN_KAFKA_4 = {
     **dict.fromkeys(["ListOffsets", "OffsetFetch", "DeleteTopics", "DescribeConfigs", "DescribeLogDirs"], 1),

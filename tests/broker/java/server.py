@@ -1,4 +1,4 @@
-"""One server of Apache Kafka, which is its own controller."""
+"""One server of Apache Kafka, which by default is its own controller."""
 
 import contextlib
 import subprocess
@@ -11,17 +11,20 @@ from . import VERSION, command
 
 
 @contextlib.contextmanager
-def kafka_server(directory, settings=(), version=VERSION, listeners=()):
-    """Yield `HOST:PORT` of its plaintext listener once it serves. `listeners` are further ones."""
-    address, controller = (f"127.0.0.1:{free_port()}" for _ in range(2))
+def kafka_server(directory, settings=(), version=VERSION, listeners=(), controller=None, node_id=1):
+    """Yield `HOST:PORT` of its plaintext listener once it serves. `listeners` are further ones.
+
+    Node 1 is the controller at the address `controller`, and other nodes join it.
+    """
+    address, controller = f"127.0.0.1:{free_port()}", controller or f"127.0.0.1:{free_port()}"
     advertised = ",".join([f"PLAINTEXT://{address}", *listeners])
     settings = {
-        "process.roles": "broker,controller",
-        "node.id": 1,
+        "process.roles": "broker,controller" if node_id == 1 else "broker",
+        "node.id": node_id,
         "controller.quorum.voters": f"1@{controller}",
         "controller.quorum.append.linger.ms": 0,
         "controller.listener.names": "CONTROLLER",
-        "listeners": f"{advertised},CONTROLLER://{controller}",
+        "listeners": f"{advertised},CONTROLLER://{controller}" if node_id == 1 else advertised,
         "advertised.listeners": advertised,
         "log.dirs": directory / "kafka",
         "log.initial.task.delay.ms": 0,

@@ -86,7 +86,7 @@ class Rig:
 
     async def register_old_broker(self, release="0.2.0"):
         """Add node 9 as that release registers it, and return its membership."""
-        more = {"0.2.0": b"", "0.3.0": b', "level": 1, "acls": true'}[release]
+        more = {"0.2.0": b"", "0.3.0": b', "level": 1, "acls": true', "0.6.0": b', "level": 4'}[release]
         data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}%s}' % more
         member = await self.ns.context.tree.create_ephemeral(
             f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data

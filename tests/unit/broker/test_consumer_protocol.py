@@ -85,8 +85,8 @@ async def test_a_static_member_keeps_its_partitions_while_it_restarts(k):
     assert [await beat(each) for each in (a, b, a, a, b, again)][3:] == [[0], [1], Code.UNRELEASED_INSTANCE_ID]
     await beat(a, member_epoch=-2)
     await k.restart()
-    assert (await beat(b), await beat(again), again.epoch) == ([1], [0], 2)
-    assert await beat(a, member_epoch=2) == Code.FENCED_INSTANCE_ID
+    assert (await beat(b), await beat(again), again.epoch) == ([1], [0], 3)
+    assert await beat(a, member_epoch=3) == Code.FENCED_INSTANCE_ID
     await k.call("LeaveGroup", group_id="g", members=[{"group_instance_id": "x"}])
     assert await beat(b) == [0, 1]
 
@@ -123,17 +123,46 @@ async def test_a_group_changes_its_protocol_while_empty_and_keeps_its_offsets(k)
     assert (await k.committed(), (await k.ns.groups.info("g")).group_protocol) == (7, "classic")
 
 
+async def commit(k, m, epoch, partition=0):
+    return await k.commit(1, partition=partition, member_id=m.id, generation_id_or_member_epoch=epoch)
+
+
+@pytest.mark.parametrize("snapshot_bytes", [1, 1 << 20])
 @simulated()
-async def test_only_a_members_current_epoch_commits(k):
+async def test_an_earlier_epoch_commits_only_the_partitions_held_ever_since(k, monkeypatch, snapshot_bytes):
+    monkeypatch.setattr("bookkeeper.broker.groups.coordinator.SNAPSHOT_BYTES", snapshot_bytes)
+    await k.create(partitions=2)
+    a, b = member(k, "a"), member(k, "b")
+    assert [await beat(each) for each in (a, b, a, a, b)] == [[0, 1], [], [0], [0], [1]]
+    assert [await commit(k, a, 2, index) for index in (0, 1)] == [Code.NONE, Code.STALE_MEMBER_EPOCH]
+    await beat(b, member_epoch=-1)
+    assert (await beat(a), a.epoch) == ([0, 1], 4)
+    for _ in range(2):
+        valid = [[epoch for epoch in range(6) if await commit(k, a, epoch, index) is Code.NONE] for index in (0, 1)]
+        assert valid == [[2, 3, 4], [4]]
+        await asyncio.sleep(2)
+        await k.restart()
+
+
+@simulated()
+async def test_a_transaction_commits_across_a_change_of_the_group(k):
     await k.create()
-    a, p = member(k, "a"), await producer(k)
-    for each in a, member(k, "b"), a:
+    a, b, p = member(k, "a"), member(k, "b"), await producer(k)
+    for each in a, b, a:
         await beat(each)
-    assert await k.commit(1, member_id="a", generation_id_or_member_epoch=1) is Code.STALE_MEMBER_EPOCH
-    assert await p.send_offset("g", "t", 2, member_id="a", generation_id=1) is Code.ILLEGAL_GENERATION
+    assert await p.send_offset("g", "t", 2, member_id="b", generation_id=2) is Code.ILLEGAL_GENERATION
+    assert await p.send_offset("g", "t", 2, member_id="a", generation_id=4) is Code.ILLEGAL_GENERATION
     assert await p.send_offset("g", "t", 3, member_id="a", generation_id=2) is Code.NONE
     await end(p, commit=True)
     assert await k.committed() == 3
+
+
+def test_a_member_that_release_0_6_0_stored_holds_its_partitions_since_its_current_epoch():
+    partition = "t", "00", 0
+    stored = Consumer(epoch=5, assigned=frozenset([partition]), held_since={partition: 2})
+    assert len(row := stored.to_row()) == 14  # that release refuses any other length
+    assert Consumer.from_row(row, stored.to_epochs()) == stored
+    assert Consumer.from_row(row, None).held_since == {partition: 5}
 
 
 @simulated()

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 from kafka.protocol.consumer import FetchResponse
@@ -12,6 +13,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 
 from .rig import batch_of, simulated
+from .test_restored_transactions import back_up, lose_store
 
 
 async def epoch(k):
@@ -29,6 +31,85 @@ async def end_of_epoch(k, number):
     wanted = [{"topic": "t", "partitions": [{"partition": 0, "leader_epoch": number}]}]
     response = await k.client.call(k.brokers.address(await k.leader()), "OffsetForLeaderEpoch", topics=wanted)
     return response["topics"][0]["partitions"][0]["end_offset"]
+
+
+async def leaders(k):
+    """Return each partition's leader and epoch, on which all brokers must agree."""
+    await asyncio.sleep(15)
+    views = []
+    for name in k.brokers.running:
+        [topic] = (await k.client.call(k.brokers.address(name), "Metadata", topics=[{"name": "t"}]))["topics"]
+        views.append([(each["leader_id"], each["leader_epoch"]) for each in topic["partitions"]])
+    assert all(view == views[0] for view in views)
+    return views[0]
+
+
+def renumbered(before, after):
+    """Check that no epoch has fallen or got a second leader. Return how many rose although their leader stayed."""
+    pairs = [*zip(before, after, strict=False)]
+    assert all(new == old or new[1] > old[1] for old, new in pairs), (before, after)
+    return sum(new != old and new[0] == old[0] for old, new in pairs)
+
+
+@simulated(brokers=3)
+async def test_a_partition_keeps_its_epoch_while_it_keeps_its_leader(k):
+    async def kill():
+        k.brokers.kill("k1")
+
+    await k.create(partitions=12)
+    before = first = await leaders(k)
+    for step in (
+        lambda: k.create("other"),
+        lambda: k.topics.add_partitions("t", 15),
+        lambda: k.configure(retention_ms=10**9),
+        lambda: k.topics.delete("other"),
+        kill,
+        k.brokers.start,
+    ):
+        await step()
+        assert renumbered(before, before := await leaders(k)) == 0
+    assert 0 < sum(old == new for old, new in zip(first, before, strict=False)) < 12
+
+
+@simulated(brokers=2)
+async def test_partitions_share_an_epoch_beside_release_0_6_0_and_none_falls_afterwards(k):
+    await k.create(partitions=6), await k.create("other")
+    before = await leaders(k)
+    for _ in range(2):
+        old = await k.register_old_broker("0.6.0")
+        renumbered(before, before := await leaders(k))
+        assert len({epoch for _, epoch in before}) == 1
+        await old.release()
+        renumbered(before, before := await leaders(k))
+        await k.topics.delete("other"), await k.create("other")
+        assert await leaders(k) == before
+
+
+@simulated(brokers=2)
+async def test_no_epoch_falls_when_a_tool_of_release_0_6_0_drops_the_stored_ones(k):
+    await k.create(partitions=4), await k.create("other")
+    before = await leaders(k)
+    await k.topics.update(lambda topics: {"t": replace(topics["t"], leader_epochs=())})
+    renumbered(before, before := await leaders(k))
+    await k.create("third")
+    assert await leaders(k) == before
+
+
+@simulated(brokers=2)
+async def test_a_restore_raises_the_epoch_of_every_partition(k):
+    await k.create(partitions=4), await k.send(b"a")
+    backup = await back_up(k)
+    await move_leader(k)
+    before = await leaders(k)
+    await lose_store(k, backup)
+    after = await leaders(k)
+    assert min(epoch for _, epoch in after) > max(epoch for _, epoch in before)
+    for (_, number), code in (before[0], Code.FENCED_LEADER_EPOCH), (after[0], Code.NONE):
+        wanted = [{"name": "t", "partitions": [{"timestamp": -1, "current_leader_epoch": number}]}]
+        response = await k.client.call(k.brokers.address(await k.leader()), "ListOffsets", topics=wanted)
+        assert response["topics"][0]["partitions"][0]["error_code"] == code
+    await k.create("other")
+    assert await leaders(k) == after
 
 
 @pytest.mark.parametrize("stopped", [True, False])

@@ -22,7 +22,6 @@ import json
 import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import count, groupby
 from urllib.parse import unquote
 
@@ -42,7 +41,7 @@ from ...streams.publishing.marker import decode_marker
 from ...streams.publishing.staging import SINKS
 from ...streams.segments.intents import INTENTS
 from ...streams.topics.parts import copy_list, is_head, parts_directory
-from ...streams.topics.topic import DIRECTORY, Topic
+from ...streams.topics.topic import DIRECTORY, Topic, same_but_for_leaders
 from ...streams.topics.topic_list import topics_in
 from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
@@ -208,7 +207,7 @@ class _NamespaceCopy:
         unborn: list[str] = []
         for name in sorted(old.keys() | new.keys()):
             was, now = old.get(name), new.get(name)
-            if was is not None and now is not None and replace(now, leaders=was.leaders) == was:
+            if same_but_for_leaders(now, was):
                 continue
             outdated += was.streams if was else ()
             if now is not None and not now.adopted:

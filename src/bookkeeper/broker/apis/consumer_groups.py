@@ -78,7 +78,7 @@ class ConsumerGroupApis:
                 raise KafkaError(Code.INVALID_GROUP_ID)
             if not isinstance(group := (await self._coordinators.of(group_id)).group(group_id), ConsumerGroup):
                 raise KafkaError(Code.GROUP_ID_NOT_FOUND)  # clients then use DescribeGroups
-            for name in sorted({one[0] for each in group.members.values() for one in each.assigned | each.target}):
+            for name in sorted({one[0] for each in group.members.values() for one in each.held | each.target}):
                 request.access.check(Operation.DESCRIBE, TOPIC, name)
             result: Message = {"group_state": group.state, "assignor_name": group.assignor}
             result["group_epoch"] = result["assignment_epoch"] = group.epoch
@@ -119,7 +119,7 @@ def _describe(member_id: str, member: Consumer) -> Message:
         "client_host": member.client_host,
         "subscribed_topic_names": sorted(member.names),
         "subscribed_topic_regex": member.pattern,
-        "assignment": assignment_message(member.assigned),
+        "assignment": assignment_message(member.held),
         "target_assignment": assignment_message(member.target),
         "member_type": _CONSUMER_MEMBER_TYPE,
     }

@@ -471,7 +471,7 @@ class ConsumerApis:
         async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
             cluster, end = self._shared.cluster, await partition.highest_position()
             epoch, current = wanted["leader_epoch"], cluster.epoch
-            if not 0 <= epoch <= max(current, cluster.announced_epoch(cluster.node_id)):
+            if not 0 <= epoch <= cluster.highest_epoch:
                 return {}
             diverges = await partition.log.end_of_epoch(epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from typing import Any
 
@@ -11,6 +11,7 @@ from ...errors import BookKeeperError
 from ...runtime.shielding import shielded
 from ...streams.formats.transactions import Participant, TransactionKey
 from ...streams.topics.acls import Operation, ResourceType
+from ...streams.topics.group_members import Partition
 from ...streams.topics.groups import (
     CommittedOffset,
     StoredGroup,
@@ -50,6 +51,10 @@ _FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE = 4
 
 _Api = Callable[["GroupApis", Request[Any]], Awaitable[Message]]
 _Commits = dict[TopicPartition, wire.TxnOffsetCommitRequestPartition]
+
+
+def _partitions(offsets: Mapping[TopicPartition, CommittedOffset]) -> Iterator[Partition]:
+    return ((name, committed.topic_id, index) for (name, index), committed in offsets.items())
 
 
 def _code(error: BookKeeperError) -> Code:
@@ -270,8 +275,9 @@ class GroupApis:
             known = request.version >= _FIRST_COMMIT_VERSION_WITH_NOT_FOUND
             raise KafkaError(Code.GROUP_ID_NOT_FOUND if known else Code.ILLEGAL_GENERATION)
         group = coordinator.group(group_id, create=generation < 0)
-        group.check_commit(body["member_id"], body["group_instance_id"], generation)
-        offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
+        offsets, with_epoch, refused = self._valid_offsets(wanted, coordinator.now_ms())
+        group.check_commit(body["member_id"], body["group_instance_id"], generation, _partitions(offsets))
+        codes |= refused
         if offsets:
             await shielded(coordinator.append(commit_change(group_id, offsets, with_epoch)))
 
@@ -292,16 +298,19 @@ class GroupApis:
         if body["generation_id"] >= 0 and not coordinator.exists(group_id):
             raise KafkaError(Code.ILLEGAL_GENERATION)
         group = coordinator.group(group_id, create=body["generation_id"] < 0)
-        group.check_transaction(body["member_id"], body["group_instance_id"], body["generation_id"])
-        offsets, with_epoch = self._valid_offsets(wanted, codes, coordinator.now_ms())
+        offsets, with_epoch, refused = self._valid_offsets(wanted, coordinator.now_ms())
+        group.check_transaction(
+            body["member_id"], body["group_instance_id"], body["generation_id"], _partitions(offsets)
+        )
+        codes |= refused
         if pending := {(key, partition): (each, partition in with_epoch) for partition, each in offsets.items()}:
             await shielded(coordinator.append(pending_change(group_id, pending)))
 
     def _valid_offsets(
-        self, wanted: _Commits, codes: dict[TopicPartition, Code], now_ms: int
-    ) -> tuple[dict[TopicPartition, CommittedOffset], set[TopicPartition]]:
-        """Return the offsets to store, and those of them that came with a leader epoch."""
-        offsets = {}
+        self, wanted: _Commits, now_ms: int
+    ) -> tuple[dict[TopicPartition, CommittedOffset], set[TopicPartition], dict[TopicPartition, Code]]:
+        """Return the offsets to store, those of them that came with a leader epoch, and the errors of the others."""
+        offsets, codes = {}, {}
         for key, each in wanted.items():
             if (topic := self._topic(key)) is None:
                 codes[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -309,7 +318,8 @@ class GroupApis:
                 codes[key] = Code.OFFSET_METADATA_TOO_LARGE
             else:
                 offsets[key] = self._committed(each, topic, now_ms)
-        return offsets, {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
+        with_epoch = {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
+        return offsets, with_epoch, codes
 
     def _committed(self, wanted: wire.TxnOffsetCommitRequestPartition, topic: Topic, now_ms: int) -> CommittedOffset:
         epoch = wanted["committed_leader_epoch"]
@@ -343,7 +353,7 @@ class GroupApis:
             await coordinator.apply_outcomes([group_id])
             await coordinator.confirm()
             if (member_id is not None or epoch >= 0) and isinstance(live := coordinator.group(group_id), ConsumerGroup):
-                live.check_epoch(member_id or "", epoch)
+                live.check_fetch(member_id or "", epoch)
             group = coordinator.stored.get(group_id, StoredGroup())
             unstable = {key for _, key in group.pending} if request.body["require_stable"] else set()
             offsets, with_epoch = dict(group.offsets), set(group.with_epoch)

@@ -27,12 +27,14 @@ class Redirects:
         cluster, topic, code = self._cluster, self._cluster.topics.get(name), result["error_code"]
         if code not in (Code.NOT_LEADER_OR_FOLLOWER, Code.FENCED_LEADER_EPOCH) or not cluster.epochs_rise:
             return
-        leader = cluster.brokers.get(topic.leaders[index]) if topic and 0 <= index < topic.partitions else None
+        if topic is None or not 0 <= index < topic.partitions:
+            return
+        leader = cluster.brokers.get(topic.leaders[index])
         if leader is None or (endpoint := leader.endpoints.get(request.listener)) is None:
             return
         if leader.id == cluster.node_id and code is Code.NOT_LEADER_OR_FOLLOWER:
             return  # it is not ready yet
-        epoch = cluster.announced_epoch(leader.id)
+        epoch = cluster.announced_epoch(topic, index)
         result["current_leader"] = {"leader_id": leader.id, "leader_epoch": epoch}
         node = {"node_id": leader.id, "host": endpoint.host, "port": endpoint.port}
         if node not in response.setdefault("node_endpoints", []):

@@ -165,7 +165,7 @@ class AdminApis:
                     "error_code": Code.NONE if replicas else Code.LEADER_NOT_AVAILABLE,
                     "partition_index": index,
                     "leader_id": leader if replicas else -1,
-                    "leader_epoch": self._cluster.announced_epoch(leader),
+                    "leader_epoch": self._cluster.announced_epoch(topic, index),
                     "replica_nodes": replicas or [*islice(cycle(ring), factor)],
                     "isr_nodes": replicas,
                 }

@@ -1,11 +1,15 @@
-"""Maintains the two Kafka leader epochs that all partitions of a namespace share (spec broker §3.3).
+"""Maintains the counters from which a namespace's Kafka leader epochs derive (spec broker §3.3).
 
 The *record epoch* counts metadata restores, and is the high bits of a record's ledger id. An offset committed with a
 lower epoch than the preceding records is taken to predate a restore, and is rewound. So before a broker serves a record
 with a higher epoch, it raises the current one and stores it for the other brokers.
 
-The *assignment epoch* also counts changes of leader. Clients get it with the leaders, and use it to discard late
-metadata. No record or commit has it, so a change of leader rewinds nobody.
+The *assignment epoch* also counts changes of leader. A partition's leader epoch is the value at which it got its
+leader, but at least the *floor*. Clients use it to discard late metadata. No record or commit has it, so a change of
+leader rewinds nobody.
+
+Brokers of 0.5.0 and 0.6.0 announce the assignment epoch for every partition, and delete the floor when they start. All
+brokers do the same until the controller has stored a new floor, so no epoch falls when such a broker leaves.
 """
 
 from __future__ import annotations
@@ -16,14 +20,14 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from ... import Namespace
-from ...errors import MetadataError, StreamMetadataError
+from ...errors import MetadataError, StreamConflictError, StreamMetadataError
 from ...metadata.id_blocks import LAST_INITIAL_BLOCK
 from ...metadata.tree import Operation, Write
 from ...record_format import RecordFormat
 from ...runtime.tasks import first_completed
 from ...streams.topics.offsets import MAX_EPOCH, epoch_of
 from ...streams.topics.tables import Rows, SharedValue
-from ...streams.topics.topic import DIRECTORY
+from ...streams.topics.topic import DIRECTORY, Topic
 
 CHECK_SECONDS = 10.0
 CATCH_UP_SECONDS = 2.0
@@ -35,6 +39,25 @@ values for each, and thus those that were used after the backup."""
 
 def first_assignment_epoch(record_epoch: int) -> int:
     return record_epoch if record_epoch <= LAST_INITIAL_BLOCK else min(record_epoch * ASSIGNMENTS_PER_EPOCH, MAX_EPOCH)
+
+
+def following(epoch: int) -> int:
+    return min(epoch + 1, MAX_EPOCH)
+
+
+class AssignmentEpoch(NamedTuple):
+    """The stored assignment epoch and its floor."""
+
+    latest: int = -1
+    """-1 until brokers up to release 0.4.0 are excluded."""
+    floor: int | None = None
+    """The lowest epoch of any partition. None while all partitions share `latest`."""
+
+    def epoch_of(self, topic: Topic, partition: int) -> int:
+        if self.floor is None or partition >= len(topic.leader_epochs):
+            return self.latest
+        own = min(topic.leader_epochs[partition], self.latest)  # a backup may have copied the topic later
+        return max(own, self.floor)
 
 
 class _Record(NamedTuple):
@@ -66,6 +89,8 @@ class LeaderEpoch:
         """The record epoch."""
         self.assignment = -1
         """The assignment epoch. -1 until older brokers are excluded."""
+        self.stored = AssignmentEpoch()
+        """As last read."""
         self._namespace = namespace
         self._table = _Epochs(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/epoch", {})
         self._raised = asyncio.Event()
@@ -92,34 +117,44 @@ class LeaderEpoch:
                     self.issued(await self._namespace.client.context.driver.next_ledger_id())
                     self._reads_done = self._reads_started
 
-    def _seen(self, stored: Rows) -> int:
+    def _seen(self, stored: Rows) -> AssignmentEpoch:
+        self.stored = AssignmentEpoch(stored.get("assignment", -1), stored.get("floor"))
         self.value = max(self.value, stored.get("epoch", 0))
-        self.assignment = max(self.assignment, assignment := stored.get("assignment", -1))
-        return assignment
+        self.assignment = max(self.assignment, self.stored.latest)
+        return self.stored
 
-    async def read_assignment(self) -> int:
-        """Return the stored assignment epoch, or -1."""
+    async def read_assignment(self) -> AssignmentEpoch:
         return self._seen(await self._table.read())
 
-    async def next_assignment(self) -> list[Operation]:
-        """Return the operations that raise the assignment epoch, for the transaction that stores new leaders."""
+    async def next_assignment(self, expected: int) -> list[Operation]:
+        """Return the operations that raise the assignment epoch, for the transaction that stores new leaders. Raises
+        `StreamConflictError` unless its value is `expected`."""
         node = await self._namespace.context.tree.get(self._table.path, fresh=True)
-        if self._seen(stored := self._table.decode(node)) < 0 or node is None:
+        if self._seen(stored := self._table.decode(node)).latest != expected:
+            raise StreamConflictError("the leader epoch has changed")
+        if expected < 0 or node is None:
             return []
-        rows = {**stored, "assignment": min(self.assignment + 1, MAX_EPOCH)}
-        return [Write(self._table.path, _encode(rows), node.version)]
+        return [Write(self._table.path, _encode({**stored, "assignment": following(expected)}), node.version)]
 
-    async def synchronise(self, *, count_assignments: bool = False) -> None:
+    async def synchronise(self, *, count_assignments: bool = False, shared: bool | None = None) -> None:
         """Advance this broker's epochs and the stored ones to the same values, and the record epoch to at least that of
-        the next ledger id. `count_assignments` starts the assignment epoch, which excludes older brokers for good."""
+        the next ledger id. After a restore, that raises the epoch of every partition.
+
+        - `count_assignments`: start the assignment epoch, which excludes brokers up to release 0.4.0 for good.
+        - `shared`: whether all partitions share one epoch from now on. By default, that does not change.
+        """
         known = self.assignment
 
         async def change(stored: Rows) -> Rows:
-            if (assignment := self._seen(stored)) < known:  # the store was restored, perhaps with other leaders
-                assignment = min(known + 1, MAX_EPOCH)
-            if assignment < 0 and not count_assignments:
+            old = self._seen(stored)
+            latest = following(known) if old.latest < known else old.latest  # the store was restored
+            if latest < 0 and not count_assignments:
                 return {"epoch": self.value} if self.value else stored
-            return {"epoch": self.value, "assignment": max(assignment, first_assignment_epoch(self.value))}
+            latest = max(latest, first_assignment_epoch(self.value))
+            rows = {"epoch": self.value, "assignment": latest}
+            if old.floor is None if shared is None else shared:
+                return rows
+            return rows | {"floor": old.floor if old.floor is not None and latest == old.latest else latest}
 
         self.issued(await self._namespace.client.context.driver.next_ledger_id())
         self._seen(await self._table.update(change))

@@ -14,6 +14,7 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import chain, count
 from typing import NamedTuple
 
@@ -28,13 +29,13 @@ from ...runtime.waiting.backoff import Backoff, Pauses
 from ...streams.topics.catalog import MAX_ATTEMPTS, Topics
 from ...streams.topics.configs import largest_record
 from ...streams.topics.lists import LargeTable, formats_upgraded
-from ...streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
+from ...streams.topics.members import LEVEL, PARTITION_EPOCHS_LEVEL, Endpoint, Node, age_rank, read_brokers
 from ...streams.topics.tables import NODE_IDS, Rows, Table
 from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic
 from ...streams.topics.topic import State as TopicState
 from ..errors import Code, KafkaError, StartConflictError
-from .assignment import assign
-from .epochs import LeaderEpoch, first_assignment_epoch
+from .assignment import assign, with_epochs
+from .epochs import AssignmentEpoch, LeaderEpoch, first_assignment_epoch, following
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class Cluster:
         """When the partitions of a broker that did not stop cleanly last got new leaders."""
         self._departed: dict[int, Node] = {}
         self._stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")
-        self._assignment_epoch = -1
+        self._assignment = AssignmentEpoch()
         """The assignment epoch that belongs to the leaders in `topics`."""
         self._level = LEVEL
         """The lowest feature level among the running brokers."""
@@ -147,23 +148,30 @@ class Cluster:
     @property
     def epochs_rise(self) -> bool:
         """Whether the announced epoch rises with every change of leader."""
-        return self._assignment_epoch >= 0 and self._level >= RISING_EPOCHS_LEVEL
+        return self._assignment.latest >= 0 and self._level >= RISING_EPOCHS_LEVEL
 
-    def announced_epoch(self, leader: int) -> int:
-        """Return the leader epoch to report to clients for the partitions of the broker with node id `leader`. Return
-        -1 (unknown) if that broker is of an older release, and would refuse the epoch."""
-        level = node.level if (node := self.brokers.get(leader)) else self._level
-        if self._assignment_epoch >= 0:
-            return self._assignment_epoch if level >= RISING_EPOCHS_LEVEL else -1
-        return -1 if self.epoch > LAST_INITIAL_BLOCK and not level else self.epoch
+    @property
+    def highest_epoch(self) -> int:
+        """The highest leader epoch that any broker may have announced, as far as this one knows."""
+        return max(self.epoch, self._assignment.latest)
+
+    def announced_epoch(self, topic: Topic, partition: int) -> int:
+        """Return the leader epoch to report to clients for a partition of one of `topics`. Return -1 (unknown) if its
+        leader is of an older release, and would refuse the epoch."""
+        level = node.level if (node := self.brokers.get(topic.leaders[partition])) else self._level
+        if self._assignment.latest < 0:
+            return -1 if self.epoch > LAST_INITIAL_BLOCK and not level else self.epoch
+        if self._level >= PARTITION_EPOCHS_LEVEL:
+            return self._assignment.epoch_of(topic, partition)
+        return self._assignment.latest if level >= RISING_EPOCHS_LEVEL else -1
 
     def check_epoch(self, epoch: int) -> None:
         """Raise `KafkaError` if a client's leader epoch is newer than this broker's, or predates a restore. The latter
         is accepted beside brokers of release 0.2.0, which can report outdated epochs.
 
-        Other old epochs are accepted, because the epoch also rises when other partitions move.
+        Other old epochs are accepted, because a change of leader loses no record that a client has seen.
         """
-        if epoch > max(self.epoch, self._assignment_epoch):
+        if epoch > self.highest_epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
         if 0 <= epoch < (first_assignment_epoch(self.epoch) if self.epochs_rise else self.epoch) and self._level:
             raise KafkaError(Code.FENCED_LEADER_EPOCH)
@@ -187,26 +195,28 @@ class Cluster:
             if self._refreshes_done >= needed:
                 return
             self._refreshes_started += 1
-            (topics, epoch), brokers = await self._read_leaders(), await read_brokers(self._namespace, self.brokers)
+            topics, assignment = await self._read_leaders()
+            brokers = await read_brokers(self._namespace, self.brokers)
             if topics is not self.topics and any(topic.id not in self.names for topic in topics.values()):
                 await self.refresh_factors()  # their watch may lag behind
-            self._refreshes_done, self._assignment_epoch = self._refreshes_started, epoch
-            if topics is not self.topics or brokers != self.brokers:
+            self._refreshes_done = self._refreshes_started
+            if topics is not self.topics or brokers != self.brokers or assignment != self._assignment:
+                self._assignment = assignment
                 self._departed |= {node.id: node for node in self.brokers.values() if brokers.get(node.id) != node}
                 self.topics, self.brokers = topics, brokers
                 self.names = {topic.id: name for name, topic in topics.items()}
                 self._level = min((node.level for node in brokers.values()), default=LEVEL)
                 self._notify()
 
-    async def _read_leaders(self) -> tuple[Mapping[str, Topic], int]:
+    async def _read_leaders(self) -> tuple[Mapping[str, Topic], AssignmentEpoch]:
         """Return the topics with their assignment epoch, which must be the same before and after they are read."""
-        topics, epoch = await self.catalog.stored(), self._assignment_epoch
-        if topics is self.topics and epoch == self.leader_epoch.assignment:
-            return topics, epoch
+        topics, assignment = await self.catalog.stored(), self._assignment
+        if topics is self.topics and assignment == self.leader_epoch.stored:
+            return topics, assignment
         for _ in range(MAX_ATTEMPTS):
-            before, epoch = epoch, await self.leader_epoch.read_assignment()
-            if epoch == before:
-                return topics, epoch
+            before, assignment = assignment, await self.leader_epoch.read_assignment()
+            if assignment == before:
+                return topics, assignment
             topics = await self.catalog.stored()
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
@@ -256,6 +266,7 @@ class Cluster:
             "storing the leader epoch": self.leader_epoch.publish,
             "assigning partitions": self._assign,
             "excluding older brokers": self._exclude_older_brokers,
+            "storing the floor of leader epochs": self._store_floor,
             "watching for failovers": self._notice_failover,
             "finishing topic operations": self._finish_operations,
         }
@@ -371,28 +382,54 @@ class Cluster:
     def _is_controller(self) -> bool:
         return self.active and self.controller_id == self.node_id
 
-    async def _assign(self) -> None:
-        def changes(topics: Mapping[str, Topic]) -> dict[str, Topic]:
-            assigned = assign(topics, self.brokers) if self._is_controller() else {}
-            return {name: topic for name, topic in assigned.items() if topic != topics[name]}
+    def _assigned(self, topics: Mapping[str, Topic], current: int) -> dict[str, Topic]:
+        """Return the topics whose leaders or leader epochs must change, given the assignment epoch."""
+        assigned = assign(topics, self.brokers) if self._is_controller() else {}
+        if current >= 0 and self.catalog.topic_list.in_parts:  # the whole form has no room for epochs
+            moved = following(current) if self._needs_epoch(topics, assigned) else current
+            stamp = partial(with_epochs, current=current, moved=moved)
+            assigned = {name: stamp(topics[name], topic) for name, topic in assigned.items()}
+        return {name: topic for name, topic in assigned.items() if topic != topics[name]}
 
+    def _needs_epoch(self, old: Mapping[str, Topic], new: Mapping[str, Topic]) -> bool:
+        """Return whether new leaders raise the assignment epoch. A lone broker's new partitions do not."""
+        if len(self.brokers) == 1:
+            return any(_moves(old, new))
+        return any(topic.leaders != old[name].leaders for name, topic in new.items())
+
+    async def _assign(self) -> None:
         async def raise_epoch(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> list[Operation]:
             moves[:] = _moves(old, new)
-            return await self.leader_epoch.next_assignment() if moves or len(self.brokers) > 1 else []
+            return await self.leader_epoch.next_assignment(current) if self._needs_epoch(old, new) else []
 
         moves: list[str] = []
-        await self._until(lambda: bool(changes(self.topics)))
+        await self._until(lambda: bool(self._assigned(self.topics, self._assignment.latest)))
         await self.refresh()
-        await self.catalog.update(changes, along=raise_epoch)
+        current = self._assignment.latest
+        await self.catalog.update(lambda topics: self._assigned(topics, current), along=raise_epoch)
         await self.refresh()
         for each in moves:
-            log.info("leader epoch %d: %s", self.announced_epoch(self.node_id), each)
+            log.info("leader epoch %d: %s", self.highest_epoch, each)
+
+    async def _store_floor(self) -> None:
+        """Let all partitions share one epoch while a broker up to release 0.6.0 is registered, and no longer."""
+
+        def must_share() -> bool:
+            return self._level < PARTITION_EPOCHS_LEVEL
+
+        def is_due() -> bool:
+            latest, floor = self._assignment
+            return self._is_controller() and latest >= 0 and must_share() != (floor is None)
+
+        await self._until(is_due)
+        await self.leader_epoch.synchronise(shared=must_share())
+        await self.refresh()
 
     async def _exclude_older_brokers(self) -> None:
         """Start the assignment epoch once no broker of an older release runs, or is expected back."""
 
         def is_due() -> bool:
-            return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment_epoch < 0
+            return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment.latest < 0
 
         await self._until(is_due)
         known = set() if await formats_upgraded(self._namespace) else set((await self._node_ids.read()).values())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import chain
 
@@ -31,6 +31,9 @@ log = logging.getLogger(__name__)
 
 JOIN, LEAVE, LEAVE_TEMPORARILY = 0, -1, -2
 """The member epochs with a special meaning. The last is a static member's, which keeps its partitions."""
+
+FIRST_EPOCH = 1
+"""The epoch of a group before its first member joins, as in Kafka 4.4."""
 
 WAITING_INTERVAL_MS = 500
 """The heartbeat interval of a member that waits for a partition."""
@@ -119,7 +122,7 @@ class ConsumerGroup:
             self._remove(former_id)
         self._set(member_id, member)
         self._update_targets(force=not former_id or _interest(member) != _interest(before))
-        self._set(member_id, member := self._reconciled(self.members[member_id], kept))
+        self._set(member_id, member := self._reconciled(member_id, kept))
         self._flush()
         self._renew_timers(member_id, is_new_revocation=member.revoking != before.revoking)
         contact = self._contacts[member_id]
@@ -136,23 +139,39 @@ class ConsumerGroup:
         """Remove a member for an administrator. The instance id alone identifies a static one. Raises `KafkaError`."""
         self._leave(self._identify(member_id or self._static_member(instance_id), instance_id, LEAVE))
 
-    def check_commit(self, member_id: str, _instance_id: str | None, epoch: int) -> None:
-        """Raise `KafkaError` unless this client may commit offsets. If the group has no members, anyone may."""
-        if epoch >= 0 or self.members:
-            self.check_epoch(member_id, epoch)
+    def check_commit(
+        self, member_id: str, _instance_id: str | None, epoch: int, partitions: Iterable[Partition]
+    ) -> None:
+        """Raise `KafkaError` unless this client may commit these offsets. If the group has no members, anyone may."""
+        if (epoch >= 0 or self.members) and not self._may_commit(member_id, epoch, partitions):
+            raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
-    def check_transaction(self, member_id: str, instance_id: str | None, epoch: int) -> None:
+    def check_transaction(
+        self, member_id: str, instance_id: str | None, epoch: int, partitions: Iterable[Partition]
+    ) -> None:
         """Like `check_commit`, for a producer. Older ones name no member."""
-        if epoch >= 0 or (self.members and (member_id or instance_id is not None)):
-            self.check_epoch(member_id, epoch, Code.ILLEGAL_GENERATION)
+        names_member = epoch >= 0 or (self.members and (member_id or instance_id is not None))
+        if names_member and not self._may_commit(member_id, epoch, partitions):
+            raise KafkaError(Code.ILLEGAL_GENERATION)
 
-    def check_epoch(self, member_id: str, epoch: int, code: Code = Code.STALE_MEMBER_EPOCH) -> None:
-        if member_id not in self.members:
-            raise KafkaError(Code.UNKNOWN_MEMBER_ID)
-        if epoch != self.members[member_id].epoch:
-            raise KafkaError(code)
+    def _may_commit(self, member_id: str, epoch: int, partitions: Iterable[Partition]) -> bool:
+        """An earlier epoch is valid for the partitions that the member has held ever since, as in KIP-1251."""
+        member = self._member(member_id)
+        if epoch >= member.epoch:
+            return epoch == member.epoch
+        return all(member.held_since.get(each, member.epoch) <= epoch for each in partitions)
+
+    def check_fetch(self, member_id: str, epoch: int) -> None:
+        """Raise `KafkaError` unless this is a member's current epoch."""
+        if epoch != self._member(member_id).epoch:
+            raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
     # --- members ---
+
+    def _member(self, member_id: str) -> Consumer:
+        if member_id not in self.members:
+            raise KafkaError(Code.UNKNOWN_MEMBER_ID)
+        return self.members[member_id]
 
     def _static_member(self, instance_id: str | None) -> str:
         members = () if instance_id is None else self.members.items()
@@ -208,7 +227,8 @@ class ConsumerGroup:
     def _leave(self, member_id: str, *, temporarily: bool = False) -> None:
         if temporarily:
             member = self.members[member_id]
-            self._set(member_id, member._replace(epoch=LEAVE_TEMPORARILY, previous_epoch=0, revoking=frozenset()))
+            member = member._replace(epoch=LEAVE_TEMPORARILY, previous_epoch=0, revoking=frozenset())
+            self._set(member_id, member._replace(held_since=dict.fromkeys(member.assigned, 0)))  # for its successor
             self._renew_timers(member_id)
         else:
             self._remove(member_id)
@@ -264,24 +284,24 @@ class ConsumerGroup:
         for member_id, target in ASSIGNORS[self.assignor](self.members, partitions).items():
             self._set(member_id, self.members[member_id]._replace(target=frozenset(target)))
 
-    def _reconciled(self, member: Consumer, kept: frozenset[Partition]) -> Consumer:
+    def _reconciled(self, member_id: str, kept: frozenset[Partition]) -> Consumer:
         """Move a member one step towards its target. `kept` are the partitions that it may still be reading."""
+        member = self.members[member_id]
         if member.revoking & kept:
             return member
         staying, leaving = member.assigned & member.target, member.assigned - member.target
         if leaving & kept:
             if member.revoking:  # every release outdates the commits that were sent before it
                 member = member._replace(epoch=member.epoch + 1, previous_epoch=member.epoch)
-            return member._replace(assigned=staying, revoking=leaving)
+            since = {each: member.held_since[each] for each in member.assigned}
+            return member._replace(assigned=staying, revoking=leaving, held_since=since)
         if wanted := member.target - staying:
-            wanted = self._released(wanted)
+            wanted = wanted.difference(*(each.held for each in self.members.values() if each is not member))
+        since = {each: member.held_since[each] for each in staying} | dict.fromkeys(wanted, self.epoch)
         previous = member.previous_epoch if member.epoch == self.epoch else member.epoch
         return member._replace(
-            epoch=self.epoch, previous_epoch=previous, assigned=staying | wanted, revoking=frozenset()
+            epoch=self.epoch, previous_epoch=previous, assigned=staying | wanted, revoking=frozenset(), held_since=since
         )
-
-    def _released(self, wanted: frozenset[Partition]) -> frozenset[Partition]:
-        return wanted.difference(*(each.held for each in self.members.values()))
 
 
 def assignment_message(partitions: frozenset[Partition]) -> Message:

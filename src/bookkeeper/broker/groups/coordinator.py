@@ -41,7 +41,7 @@ from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
 from ..partitions.partition import UNWRITABLE_SECONDS, Shared
-from .consumer_group import ConsumerGroup
+from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
 
 log = logging.getLogger(__name__)
@@ -181,7 +181,10 @@ class Coordinator:
             log.warning("refusing a consumer, because %s", message)  # not every client shows the message
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL, message)
         self.groups.pop(group_id).close(Code.UNKNOWN_MEMBER_ID)
-        self._store(group_id, StoredGroup("consumer"), {} if is_classic else None)
+        if is_classic:
+            self._store(group_id, StoredGroup("consumer", generation=FIRST_EPOCH), {})
+        else:
+            self._store(group_id, StoredGroup("consumer"))
         return self.group(group_id, create=True)
 
     def delete(self, group_id: str) -> asyncio.Future[Any]:

@@ -181,7 +181,7 @@ class Group:
         self._remove(static or self.member(member_id, instance_id), Code.UNKNOWN_MEMBER_ID)
         self._rebalance()
 
-    def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> None:
+    def check_commit(self, member_id: str, instance_id: str | None, generation: int, _partitions: object) -> None:
         """Raise `KafkaError` unless this client may commit offsets. If the group has no members, anyone may."""
         if generation < 0 and not self.members:
             return
@@ -189,7 +189,7 @@ class Group:
         if self.state is GroupState.COMPLETING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
-    def check_transaction(self, member_id: str, instance_id: str | None, generation: int) -> None:
+    def check_transaction(self, member_id: str, instance_id: str | None, generation: int, _partitions: object) -> None:
         """Like `check_commit`, for a producer. Older ones name no member, and a rebalance does not delay any."""
         if generation >= 0 or (self.members and (member_id or instance_id is not None)):
             self.member(member_id, instance_id)

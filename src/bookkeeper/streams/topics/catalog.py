@@ -68,6 +68,8 @@ from .topic import (
     check_topic_name,
     describe_topic,
     is_topic_name,
+    same_but_for_leaders,
+    with_leaders_of,
 )
 from .topic import DIRECTORY as DIRECTORY
 from .topic_list import TopicList
@@ -104,8 +106,8 @@ class Topics:
     """The topics of a namespace. All calls raise `StreamMetadataError` and the errors of the metadata store."""
 
     def __init__(self, namespace: Streams) -> None:
-        self._list = TopicList(namespace)
-        self.path = self._list.path
+        self.topic_list = TopicList(namespace)
+        self.path = self.topic_list.path
         self.factors = LargeTable(namespace, FACTORS)
         """The declared replication factors by topic id."""
         self.growths = Growths(namespace)
@@ -133,7 +135,7 @@ class Topics:
 
     async def stored(self) -> Mapping[str, Topic]:
         """Read the stored topic list, including the offsets topic and topics that are being created or deleted."""
-        return await self._list.read()
+        return await self.topic_list.read()
 
     async def find(self, names: Sequence[str]) -> builtins.list[Topic]:
         """Look up topics by name, omitting unknown ones. A plain stream that can serve as a topic is included."""
@@ -200,12 +202,12 @@ class Topics:
         first, so that a new topic is never visible without its factor."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
-                node, stored = await self._list.load()
+                node, stored = await self.topic_list.load()
                 old = stored.value
                 new = {name: topic for name, topic in {**old, **change(old)}.items() if topic is not None}
                 if new == old:
                     return old
-                _check_limits(old, contents := await self._list.encoded(stored, new))
+                _check_limits(old, contents := await self.topic_list.encoded(stored, new))
                 if dry_run:
                     return new
                 if node is None:
@@ -218,7 +220,7 @@ class Topics:
                     if table is None or not factors.items() <= declared.value.items():
                         continue  # another process pruned them, because their topic is not listed yet
                     guard.append(Check(self.factors.path, table.version))
-                if await self._list.store(node, stored, contents, guard):
+                if await self.topic_list.store(node, stored, contents, guard):
                     return new
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
 
@@ -277,7 +279,7 @@ class Topics:
             configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
         topic = self._new(name, partitions, configs)
         factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
-        _, listed = await self._list.load()
+        _, listed = await self.topic_list.load()
         stale, found = await self._survey(stored := listed.value, [name])
         if found:
             raise TopicExistsError(f"topic {name} already exists as a stream")
@@ -290,7 +292,7 @@ class Topics:
                 raise TopicExistsError(f"topic {name} {'is still being deleted' if deleting else 'already exists'}")
             return {name: topic}
 
-        _check_limits(stored, await self._list.encoded(listed, {**stored, **change(stored)}))
+        _check_limits(stored, await self.topic_list.encoded(listed, {**stored, **change(stored)}))
         await self._check_unused(topic)
         if topic.requests_compaction and not dry_run:
             topic = replace(topic, compaction_enabled=await self._prepare_compaction(name))
@@ -346,7 +348,7 @@ class Topics:
         guard: builtins.list[Check] = []
 
         async def change(factors: Rows) -> Rows:
-            node, stored = await self._list.load()
+            node, stored = await self.topic_list.load()
             ids = {each.id for each in stored.value.values()}
             guard[:] = [Check(self.path, node.version)] if node is not None and factors.keys() - ids else []
             return {**{key: value for key, value in factors.items() if key in ids}, **declared}
@@ -518,7 +520,7 @@ class Topics:
                 raise
 
     async def _check_intent(self, topic: Topic) -> None:
-        if not _same_intent((await self.stored()).get(topic.name), topic):
+        if not same_but_for_leaders((await self.stored()).get(topic.name), topic):
             raise StreamConflictError(f"topic {topic.name} was changed concurrently")
 
     async def _prepare_stream(self, topic: Topic, partition: int) -> None:
@@ -610,17 +612,10 @@ def _has_id(topics: Mapping[str, Topic], topic: Topic) -> bool:
     return topic.name in topics and topics[topic.name].id == topic.id
 
 
-def _same_intent(current: Topic | None, topic: Topic) -> bool:
-    """Return whether the stored topic `current` still equals `topic`, ignoring which brokers lead its partitions."""
-    if current is None or len(current.leaders) != len(topic.leaders):
-        return False
-    return replace(current, leaders=topic.leaders) == topic
-
-
 def _finished(topic: Topic, result: Topic | None, topics: Mapping[str, Topic]) -> dict[str, Topic | None]:
-    if not _same_intent(topics.get(topic.name), topic):
+    if not same_but_for_leaders(topics.get(topic.name), topic):
         return {}
-    return {topic.name: result and replace(result, leaders=topics[topic.name].leaders[: len(result.leaders)])}
+    return {topic.name: result and with_leaders_of(result, topics[topic.name])}
 
 
 def _check_limits(old: Mapping[str, Topic], contents: Contents[Mapping[str, Topic]]) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 Partition = tuple[str, str, int]
@@ -29,18 +30,29 @@ class Consumer(NamedTuple):
     assigned: frozenset[Partition] = frozenset()
     revoking: frozenset[Partition] = frozenset()
     """The partitions that it was told to give up, and may still be reading."""
+    held_since: Mapping[Partition, int] = MappingProxyType({})
+    """For each assigned or revoking partition, the member's epoch when it got that partition."""
 
     @property
     def held(self) -> frozenset[Partition]:
         return self.assigned | self.revoking
 
     def to_row(self) -> list[Any]:
-        return [*self[:9], sorted(self.names), sorted(self.topics - self.names), *map(by_topic, self[11:])]
+        sets = self.target, self.assigned, self.revoking
+        return [*self[:9], sorted(self.names), sorted(self.topics - self.names), *map(by_topic, sets)]
+
+    def to_epochs(self) -> list[int]:
+        """Return `held_since` in the order of the partitions. It is stored apart: 0.6.0 refuses a longer row."""
+        return [self.held_since[each] for each in sorted(self.held)]
 
     @classmethod
-    def from_row(cls, row: Sequence[Any]) -> Consumer:
+    def from_row(cls, row: Sequence[Any], epochs: Sequence[int] | None) -> Consumer:
+        """`epochs` is None if release 0.6.0 wrote the row. The member's current epoch then stands in."""
         sets = (frozenset((name, id_, n) for name, id_, indexes in each for n in indexes) for each in row[11:])
-        return cls._make([*row[:9], frozenset(row[9]), frozenset([*row[9], *row[10]]), *sets])
+        member = cls._make([*row[:9], frozenset(row[9]), frozenset([*row[9], *row[10]]), *sets, {}])
+        held = sorted(member.held)
+        epochs = [max(member.epoch, 0)] * len(held) if epochs is None else epochs
+        return member._replace(held_since=dict(zip(held, epochs, strict=True)))
 
     def classic_assignment(self) -> bytes:
         """Encode the partitions that it holds as the classic protocol does."""

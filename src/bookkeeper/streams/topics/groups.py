@@ -135,7 +135,8 @@ def generation_change(
     state = [group.protocol_type, group.protocol, group.generation, group.time_ms]
     if consumers is not None:
         rows = {member_id: each and each.to_row() for member_id, each in consumers.items()}
-        return {"g": group_id, "state": [*state, []], "consumers": rows}
+        epochs = {member_id: each.to_epochs() for member_id, each in consumers.items() if each is not None}
+        return {"g": group_id, "state": [*state, []], "consumers": rows, "held_since": epochs}
     members = [[*each[:6], *(b64encode(data).decode() for data in each[6:])] for each in group.members]
     return {"g": group_id, "state": [*state, members]}
 
@@ -186,7 +187,7 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
     if "state" in change:
         group.protocol_type, group.protocol, group.generation, group.time_ms, members = change["state"]
         if "consumers" in change:
-            _apply_consumers(group, change["consumers"])
+            _apply_consumers(group, change["consumers"], change.get("held_since", {}))
         else:
             group.consumers = None
             group.members = tuple(StoredMember._make([*each[:6], *map(b64decode, each[6:])]) for each in members)
@@ -203,13 +204,15 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
         _apply_pending(group, change)
 
 
-def _apply_consumers(group: StoredGroup, rows: Mapping[str, Sequence[Any] | None]) -> None:
+def _apply_consumers(
+    group: StoredGroup, rows: Mapping[str, Sequence[Any] | None], epochs: Mapping[str, Sequence[int]]
+) -> None:
     group.consumers, summaries = group.consumers or {}, {each.member_id: each for each in group.members}
     for member_id, row in rows.items():
         if row is None:
             group.consumers.pop(member_id, None)
         else:
-            each = group.consumers[member_id] = Consumer.from_row(row)
+            each = group.consumers[member_id] = Consumer.from_row(row, epochs.get(member_id))
             rest = 0, each.rebalance_timeout_ms, b"", each.classic_assignment()
             summaries[member_id] = StoredMember(member_id, each.instance_id, each.client_id, each.client_host, *rest)
     group.members = tuple(map(summaries.__getitem__, group.consumers))

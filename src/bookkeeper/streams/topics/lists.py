@@ -108,6 +108,11 @@ class SharedList(ABC, Generic[T]):
 
     # --- reading ---
 
+    @property
+    def in_parts(self) -> bool:
+        """Whether the list was in parts when it was last read."""
+        return self._cached.split
+
     async def read(self) -> T:
         """Return the current value. It is the same object while the list is unchanged."""
         return (await self.load())[1].value

@@ -29,7 +29,9 @@ FORMATS_LEVEL = 3
 
 CONSUMER_PROTOCOL_LEVEL = 4
 
-LEVEL = 4
+PARTITION_EPOCHS_LEVEL = 5
+
+LEVEL = 5
 """The feature level that brokers of this release register (`Node.level`)."""
 
 
@@ -54,7 +56,8 @@ class Node(NamedTuple):
     level: int = 0
     """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB. 1 for release 0.3.0,
     which lacks the address ranges and topic configurations of Kafka 4.4. 2 for release 0.4.0, whose leader epoch
-    does not rise with a change of leader. 3 for release 0.5.0, which lacks the consumer group protocol. Otherwise 4."""
+    does not rise with a change of leader. 3 for release 0.5.0, which lacks the consumer group protocol. 4 for
+    release 0.6.0, whose partitions share one leader epoch. Otherwise 5."""
     acls: bool = False
     """Whether it enforces ACLs."""
     tls: list[str] | None = None

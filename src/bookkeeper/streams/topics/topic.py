@@ -72,6 +72,9 @@ class Topic:
     state: State = State.READY
     compaction_enabled: bool = False
     """Whether `cleanup.policy=compact` takes effect. It is False if that was set under release 0.2.0."""
+    leader_epochs: tuple[int, ...] = ()
+    """The assignment epoch in which each partition got its leader. It omits the last partitions until they have one,
+    and all of them after release 0.6.0 has rewritten the topic."""
 
     def stream(self, partition: int) -> str:
         """Return the name of a partition's stream."""
@@ -114,6 +117,18 @@ class Topic:
     def awaits_compaction(self) -> bool:
         """Whether the topic requests compaction, but keeps every record until an operator enables it."""
         return self.requests_compaction and not self.compaction_enabled
+
+
+def with_leaders_of(topic: Topic, other: Topic) -> Topic:
+    """Return `topic` with the leaders and leader epochs that its partitions have in `other`."""
+    size = len(topic.leaders)
+    leaders = other.leaders[:size] + topic.leaders[len(other.leaders) :]
+    return replace(topic, leaders=leaders, leader_epochs=other.leader_epochs[:size])
+
+
+def same_but_for_leaders(one: Topic | None, other: Topic | None) -> bool:
+    """Return whether both topics exist, and differ at most in which brokers lead their partitions."""
+    return one is not None and other is not None and with_leaders_of(one, other) == other
 
 
 def has_retention(topic: Topic) -> bool:
@@ -182,7 +197,7 @@ DESCRIPTION = "topic"
 """The key in a partition's settings that describes its topic. Labels copy it, so that a restore finds new topics."""
 
 _DESCRIPTION = RecordFormat(
-    Topic, "topic description", Style.SORTED, StreamMetadataError, transient=["leaders", "state"]
+    Topic, "topic description", Style.SORTED, StreamMetadataError, transient=["leaders", "state", "leader_epochs"]
 )
 
 

@@ -20,9 +20,11 @@ from .topic import DIRECTORY, NO_LEADER, Topic, decode_topics, encode_topics
 class _Leaders(NamedTuple):
     leaders: list[tuple[int, ...]]
     """For each topic of a bucket, in the order of their names."""
+    epochs: list[tuple[int, ...]] | None = None
+    """Their leader epochs. Releases 0.5.0 and 0.6.0 ignore this field, and drop it whenever they change the bucket."""
 
 
-_LEADERS = RecordFormat(_Leaders, "leaders", Style.COMPACT, StreamMetadataError)
+_LEADERS = RecordFormat(_Leaders, "leaders", Style.COMPACT, StreamMetadataError, optional=["epochs"])
 
 
 class TopicList(SharedList[Mapping[str, Topic]]):
@@ -47,13 +49,17 @@ class TopicList(SharedList[Mapping[str, Topic]]):
 
     def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
         unled = {name: replace(topic, leaders=(NO_LEADER,) * len(topic.leaders)) for name, topic in rows.items()}
-        return encode_topics(unled), _LEADERS.encode(_Leaders([rows[name].leaders for name in sorted(rows)]))
+        topics = [rows[name] for name in sorted(rows)]
+        epochs = [topic.leader_epochs for topic in topics]
+        column = _Leaders([topic.leaders for topic in topics], epochs if any(epochs) else None)
+        return encode_topics(unled), _LEADERS.encode(column)
 
     def _parse_bucket(self, columns: Sequence[bytes]) -> Keyed:
-        topics, leaders = self._parse(columns[0]), _LEADERS.decode(columns[1], self.path).leaders
+        topics, (leaders, epochs) = self._parse(columns[0]), _LEADERS.decode(columns[1], self.path)
         if [len(topic.leaders) for topic in topics.values()] != [*map(len, leaders)]:
             return topics  # a backup of release 0.4.0 copied the columns at different times; the controller assigns
-        return {name: replace(topics[name], leaders=each) for name, each in zip(topics, leaders, strict=True)}
+        rows = zip(topics.values(), leaders, epochs or [()] * len(topics), strict=True)
+        return {topic.name: replace(topic, leaders=ids, leader_epochs=since) for topic, ids, since in rows}
 
 
 def topics_in(namespace: str, path: str, data: bytes) -> dict[str, Topic]:

@@ -1,4 +1,4 @@
-"""Members of a group with the consumer protocol, and the check that no partition has two owners."""
+"""Members of a group with the consumer protocol, and the checks of their partitions and commits."""
 
 from __future__ import annotations
 
@@ -32,6 +32,9 @@ class Member:
         self.assigned: set[Partition] = set()
         self.owned: set[Partition] = set()
         """What it reports. The caller brings this in line with `assigned`."""
+        self.owned_since: dict[Partition, int] = {}
+        self.released_in: dict[Partition, int] = {}
+        """The epoch in which it last gave up each partition."""
         self._sent: Message = {}
 
     async def heartbeat(self, **overrides: Any) -> Message:
@@ -43,7 +46,7 @@ class Member:
         body |= {"member_id": self.id, "member_epoch": self.epoch, **overrides}
         response = await self.client.to_group("ConsumerGroupHeartbeat", self.group, **body)
         if response["error_code"] in FENCED or response["member_epoch"] < 0:
-            self.epoch, self.assigned, self.owned = 0, set(), set()
+            self.epoch, self.assigned, self.owned, self.released_in = 0, set(), set(), {}
         elif not response["error_code"]:
             self.epoch, self._sent = response["member_epoch"], current
             if (given := response["assignment"]) is not None:
@@ -58,6 +61,8 @@ class ConsumerProtocolGroup:
 
     def __init__(self, name: str, rng: random.Random, now: Callable[[], float], counts: Counter[str]) -> None:
         self.churning, self.is_refused = True, False
+        self.topics: dict[bytes, str] = {}
+        """The names by id of the topics that the members commit to, which must not be deleted."""
         self._name, self._rng, self._now, self._counts = name, rng, now, counts
         self._owners: dict[Member, float] = {}
         self._numbers = count()
@@ -81,6 +86,7 @@ class ConsumerProtocolGroup:
     async def _step(self, member: Member, **overrides: Any) -> None:
         await asyncio.sleep(self._rng.uniform(0, 1))
         if self._rng.random() < 0.6:
+            member.released_in |= dict.fromkeys(sorted(member.owned - member.assigned), member.epoch)
             member.owned &= member.assigned
         sent_at, refusals = self._now(), {Code.UNSUPPORTED_VERSION, Code.UNRELEASED_INSTANCE_ID}
         try:
@@ -91,6 +97,28 @@ class ConsumerProtocolGroup:
             member.client.reset()
             return
         self._counts["partitions assigned by heartbeat"] += len(member.assigned - member.owned)
+        member.owned_since |= dict.fromkeys(sorted(member.assigned - member.owned), member.epoch)
         member.owned, self._owners[member] = member.owned | member.assigned, sent_at + SESSION_SECONDS
         if len(owned := self.owned()) != len({*owned}):
             raise Violation(f"a partition has two owners: {[(each.id, sorted(each.owned)) for each in self._owners]}")
+        if member.owned and self._rng.random() < 0.3:
+            await self._check_commits(member)
+
+    async def _check_commits(self, member: Member) -> None:
+        """A commit is valid with the epoch in which its member got the partition, and not with one from before."""
+        partition = self._rng.choice(sorted(member.owned))
+        if partition[0] not in self.topics:
+            return
+        since, released = member.owned_since[partition], member.released_in.get(partition)
+        for epoch in [since] if released is None else [since, released]:
+            identity = {"member_id": member.id, "generation_id_or_member_epoch": epoch}
+            try:
+                result = await member.client.commit(self._name, self.topics[partition[0]], partition[1], 0, **identity)
+            except OSError:
+                member.client.reset()
+                return
+            if result["error_code"] not in (Code.NONE, Code.STALE_MEMBER_EPOCH):
+                return
+            if (result["error_code"] == Code.NONE) != (epoch == since != released):
+                raise Violation(f"{member.id} owns {partition} since epoch {since}, but in {epoch} got {result}")
+            self._counts["commits with an earlier epoch"] += epoch < member.epoch

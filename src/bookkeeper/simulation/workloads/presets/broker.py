@@ -318,7 +318,8 @@ class BrokerWorkload(Preset):
         sim, namespace = self.sim, await namespace_on(self.sim, CLIENTS)
         configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
         await sim.on(CLIENTS, self.formats.prepare(namespace))
-        await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
+        topic = await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
+        self.members.topics[bytes.fromhex(topic.id)] = TOPIC
         await sim.on(CLIENTS, Topics(namespace).create(RECREATED))
         await sim.on(CLIENTS, Topics(namespace).create(EMPTIED, 1, {"retention.ms": "1"}))
         await self.brokers.start()
