@@ -100,6 +100,11 @@ CASES = {
         "three secure nodes with a round trip of 2 ms (needs root)",
         {"baseline": None, "pairs": 3, "scale": 1.0},
     ),
+    "partitions": Case(
+        "partitions",
+        "failovers and topic administration on those nodes, against Apache Kafka (needs root)",
+        {"baseline": None, "pairs": 3, "scale": 1.0},
+    ),
     "mixed": Case("mixed", "latency and memory of those nodes under mixed load (needs root)", {"minutes": 60.0}),
     "disk": Case("disk", "the payload that the disk can take for three bookies", {"seconds": 3.0}),
     "instances": Case("instances", "one and two bookies on a machine", {"pairs": 1, "seconds": 15.0}),

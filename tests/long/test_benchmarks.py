@@ -30,6 +30,7 @@ ARGUMENTS = {
     "cpu": f"{SHORT} {BASELINE} --only '100 B, 100'",
     "tls": "--pairs 1 --scale 0.01",
     "nodes": "--pairs 1 --scale 0.02 --only '2 ms'",
+    "partitions": "--pairs 1 --scale 0.02 --only administration stop",
     "mixed": "--minutes 0.5",
     "cliffs": "--entries 500 --only default 2/2/2 down",
     "disk": "--seconds 0.3",
@@ -57,7 +58,7 @@ def test_every_benchmark_is_listed():
 def test_benchmark(name, tmp_path):
     if name == "steady" and os.geteuid():
         unavailable("mounting a tmpfs needs root")
-    if name in ("nodes", "mixed") and os.geteuid():
+    if name in ("nodes", "partitions", "mixed") and os.geteuid():
         unavailable("network namespaces need root")
     words = [name, *shlex.split(ARGUMENTS[name]), "--directory", tmp_path]
     output = run(sys.executable, "-m", "bench", *words, cwd=tmp_path, PYTHONPATH=str(ROOT))

@@ -109,11 +109,38 @@ async def delete_topic(nodes):
     return count
 
 
-def round_trips(operation, seed=1):
+async def failover(nodes, moved=48):
+    """Kill a broker, and store a record in each of its partitions once the other one leads them."""
+
+    async def led_by_victim():
+        topic = await nodes.namespace.topics.get("large")
+        return [index for index, leader in enumerate(topic.leaders) if leader == victim]
+
+    async def store(name):
+        data = [{"index": index, "records": [encode_batch(RECORDS)]} for index in moving]
+        body = {"acks": -1, "topic_data": [{"name": "large", "partition_data": data}]}
+        [topic] = (await nodes.client.call(nodes.brokers.address(name), "Produce", **body))["responses"]
+        assert not any(each["error_code"] for each in topic["partition_responses"])
+
+    await nodes.brokers.stop("k3")
+    large = {"name": "large", "num_partitions": 2 * moved, "replication_factor": -1}
+    await nodes.client.call(nodes.brokers.address("k2"), "CreateTopics", topics=[large])
+    victim = nodes.brokers.running["k2"].cluster.node_id
+    moving = await led_by_victim()
+    await store("k2")
+    nodes.brokers.kill("k2")
+    while await led_by_victim():
+        await asyncio.sleep(1)
+    await asyncio.sleep(10 * ROUND_TRIP)  # until the survivor knows it too
+    assert len(moving) == moved
+    return await nodes.count(store("k1"))
+
+
+def round_trips(operation, seed=1, leaders=MEMBERS):
     async def scenario(s):
         nodes, counts = Nodes(), []
         await nodes.start(s)
-        for leader in MEMBERS:
+        for leader in leaders:
             s.etcd.elect(leader)
             counts.append(await operation(nodes))
         return mean(counts)
@@ -135,3 +162,7 @@ def round_trips(operation, seed=1):
 )
 def test_an_operation_stays_within_its_round_trips(operation, limit):
     assert round_trips(operation) <= limit
+
+
+def test_a_takeover_of_48_partitions_stays_within_its_round_trips():
+    assert round_trips(failover, leaders=MEMBERS[:1]) <= 60

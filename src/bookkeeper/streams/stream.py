@@ -123,7 +123,13 @@ class Stream:
         """Return the client id of the write lock's holder, or None."""
         return await self.context.new_lock(self.paths.lock).owner()
 
-    async def lock(self, timeout: float | None, role: str = "", confirm: Confirm | None = None) -> LogLock:
+    async def lock(
+        self,
+        timeout: float | None,
+        role: str = "",
+        confirm: Confirm | None = None,
+        on_queued: Callable[[], None] = lambda: None,
+    ) -> LogLock:
         """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
 
         async def check() -> None:
@@ -133,6 +139,7 @@ class Stream:
         self.context.check_writable()
         await (check() if confirm is None else overlapped(confirm(), check()))
         lock = self.context.new_lock(self.paths.lock, role)
+        lock.on_queued = on_queued
         await lock.acquire(timeout)
         return lock
 

@@ -6,12 +6,13 @@ from contextlib import aclosing
 
 import pytest
 
+from bookkeeper.broker.partitions import turns
 from bookkeeper.broker.partitions.log import Log
 from bookkeeper.metadata.walking import gather_bounded
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.streams.named_segments import NamedSegments
 
-from .rig import CLIENT, simulated
+from .rig import CLIENT, batch_of, simulated
 
 
 def count_calls(k, monkeypatch):
@@ -46,6 +47,46 @@ async def test_a_takeover_makes_a_bounded_number_of_metadata_calls_per_partition
     calls = count_calls(k, monkeypatch)
     assert await send_to_all() == [1] * partitions
     assert partitions < calls.total() <= most * partitions, str(calls)
+
+
+@simulated()
+async def test_recoveries_overlap_within_a_bound_and_a_new_registration_waits_for_none(k, monkeypatch):
+    recover, recovering, resume = NamedSegments.recover, [], asyncio.Event()
+
+    async def stalled(self, segment):
+        recovering.append(segment)
+        await resume.wait()
+        return await recover(self, segment)
+
+    monkeypatch.setattr(turns, "CONCURRENT_WRITERS", 4)
+    await k.create(partitions=10)
+    await asyncio.gather(*(k.send(b"a", partition=index) for index in range(10)))
+    monkeypatch.setattr(NamedSegments, "recover", stalled)
+    await k.restart()
+    sending = asyncio.gather(*(k.send(b"b", partition=index) for index in range(10)))
+    await asyncio.sleep(2)
+    assert len(recovering) == 4
+    cluster = k.brokers.running["k1"].cluster
+    await k.ns.context.tree.delete(former := cluster.brokers[1].path)
+    await asyncio.sleep(1)
+    assert (cluster.active, cluster.brokers[1].path != former) == (True, True)
+    resume.set()
+    assert await sending == [1] * 10
+
+
+@simulated()
+async def test_partitions_that_wait_for_another_owner_delay_no_others(k, monkeypatch):
+    monkeypatch.setattr(turns, "CONCURRENT_WRITERS", 2)
+    await k.create(partitions=3)
+    await k.restart()
+    writers = [await k.ns.open_writer(f"t/{index}") for index in range(2)]
+    waiting = asyncio.gather(*(k.send(b"a", partition=index) for index in range(2)))
+    await asyncio.sleep(1)
+    async with asyncio.timeout(5):  # on its own connection, whose responses keep their order
+        assert not (await k.brokers.client(CLIENT).produce("t", 2, batch_of(b"a")))["error_code"]
+    for writer in writers:
+        await writer.close()
+    assert await waiting == [0, 0]
 
 
 @simulated()

@@ -14,8 +14,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 
 from ... import Namespace
 from ...errors import BookKeeperError, StreamNotFoundError
@@ -43,6 +42,7 @@ from ..memory import Pool, TailCache
 from .appender import Appender, Outcome, load_producers
 from .log import ArchiveCursors, Log
 from .outages import Outage
+from .turns import CONCURRENT_WRITERS, Turn, Turns
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,6 @@ PREFETCH_AFTER = 4
 
 An idempotent producer has only five requests in flight, and librdkafka sends one for each partition.
 """
-CONCURRENT_OPENS = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +81,7 @@ class Shared:
     archives: ArchiveCursors
     responses: Pool
     notices: NoticeFollower
+    turns: Turns = field(default_factory=Turns)
 
 
 class Partition:
@@ -304,16 +304,25 @@ class Partition:
             self.appender, self._writer_expected = None, False
             self.stable.set_writing(False)
             if writer is not None:
-                await writer.close()
+                await writer.close(self._shared.turns.closing)
             if self._waiting:
                 self._writer_wanted.set()
                 self._batches_waiting.set()
             self._changed()
 
     async def _open_writer(self) -> PartitionWriter:
-        # A deposed broker must not make the leader give up the lock, and the topic may be created again meanwhile.
-        confirm = partial(self._shared.cluster.confirm, self.topic, self.index)
-        return await PartitionWriter.open(await self.log.load_stream(), confirm, self._needs_transactions)
+        async def confirm() -> None:
+            """A deposed broker must not make the leader give up the lock, and the topic may be created again."""
+            await turn.take()
+            await self._shared.cluster.confirm(self.topic, self.index)
+
+        turn = Turn(self._shared.turns.opening)
+        try:
+            await turn.take()
+            stream = await self.log.load_stream()
+            return await PartitionWriter.open(stream, confirm, self._needs_transactions, turn.give_up)
+        finally:
+            turn.give_up()
 
     async def _serve(self, writer: PartitionWriter) -> None:
         shared, runtime = self._shared, self._shared.runtime
@@ -544,7 +553,7 @@ class Partitions:
                 await partition.prefetch_writer()
 
         try:
-            await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_OPENS)
+            await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_WRITERS)
         finally:
             del self._cold_writes[topic.id]
 

@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from itertools import islice
+from weakref import WeakValueDictionary
 
 from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope, TimerHandle
@@ -35,6 +37,9 @@ RELEASE_BATCH = 50
 
 class EphemeralRecord:
     """An ephemeral record that the driver's session owns, such as a lock or a vote."""
+
+    directory = ""
+    """Its parent, if it belongs to the record tree. Each directory has its own `SessionKeeper.creating`."""
 
     def __init__(self, table: Table, key: str, session: int) -> None:
         self.table = table
@@ -75,9 +80,7 @@ class SessionKeeper:
         self._ephemerals: dict[EphemeralRecord, None] = {}
         self._abandoned: list[EphemeralRecord] = []
         """Given up, or flagged lost by our own clock: to be removed if the session has survived."""
-        self.creating = asyncio.Lock()
-        """Held while an ephemeral record is created or cleaned up. Otherwise the leftover of an attempt without a
-        response could be confused with a record that another call created."""
+        self._creating: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.listeners: Listeners[SessionEvent] = Listeners()
         self.registration_listeners: Listeners[[]] = Listeners()
 
@@ -121,6 +124,11 @@ class SessionKeeper:
     def current(self) -> int:
         """The current session id, or 0 without a session."""
         return self._current
+
+    def creating(self, directory: str) -> asyncio.Lock:
+        """Return the lock under which a directory's ephemeral records are created and cleaned up. Without it, the
+        leftover of an attempt without a response could be confused with a record that another call created."""
+        return self._creating.setdefault(directory, asyncio.Lock())
 
     def hold(self, ephemeral: EphemeralRecord) -> None:
         """Track an ephemeral record, to flag it when the session is lost. Raises `SessionLost` if it already is."""
@@ -183,9 +191,7 @@ class SessionKeeper:
             await self._start()
             return
         self._confirmed(sent)
-        if self._abandoned and not self.creating.locked():
-            async with self.creating:
-                await self._delete_abandoned()
+        await self._delete_abandoned()
 
     async def _start(self) -> None:
         sent = self._runtime.now()
@@ -223,17 +229,24 @@ class SessionKeeper:
         self._ephemerals.clear()
 
     async def _delete_abandoned(self) -> None:
-        held = {(ephemeral.table, ephemeral.key) for ephemeral in self._ephemerals}
-        count = min(len(self._abandoned), RELEASE_BATCH)
-        abandoned = [ephemeral for ephemeral in self._abandoned[:count] if (ephemeral.table, ephemeral.key) not in held]
+        """Delete some abandoned records. A busy directory is skipped, because the next renewal must not wait."""
+        idle = (each for each in self._abandoned if not self.creating(each.directory).locked())
+        if not (due := dict.fromkeys(islice(idle, RELEASE_BATCH))):
+            return
 
         def remove(tx: Transaction) -> None:
-            for ephemeral in abandoned:
-                ephemeral.remove(tx)
+            tx.prefetch(Table.TREE, (each.key for each in due if each.table is Table.TREE))
+            for ephemeral in due:
+                if (ephemeral.table, ephemeral.key) not in held:
+                    ephemeral.remove(tx)
 
-        await self._store.run("session.give_up", remove)
-        del self._abandoned[:count]
-        if count == RELEASE_BATCH:
+        async with AsyncExitStack() as locks:
+            for directory in dict.fromkeys(each.directory for each in due):  # none is locked, but a waiter may be next
+                await locks.enter_async_context(self.creating(directory))
+            held = {(ephemeral.table, ephemeral.key) for ephemeral in self._ephemerals}
+            await self._store.run("session.give_up", remove)
+        self._abandoned = [each for each in self._abandoned if each not in due]
+        if len(due) == RELEASE_BATCH:
             self.wake()
 
     def _lose(self) -> None:

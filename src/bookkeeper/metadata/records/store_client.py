@@ -122,15 +122,21 @@ class StoreClient:
 
         return await self._attempt(name, attempt, repeat=True)
 
-    async def acquire(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
+    async def acquire(
+        self, name: str, create: Callable[[Transaction, list[H]], H | None], directory: str = ""
+    ) -> H | None:
         """Run a transaction that creates an ephemeral record, and track the record. Returns None if it created none.
 
         The transaction appends each record to the list before creating it, and checks the list for one that an earlier
-        attempt created. A failed or cancelled call leaves no record.
+        attempt created. A failed or cancelled call leaves no record. Calls for one `directory` of the tree take turns,
+        and one that is cancelled before its turn sends nothing.
         """
-        if self.hub.closed:
+        await (turn := self.session.creating(directory)).acquire()
+        if self.hub.closed or self.tasks.closed:
+            turn.release()
             raise ServiceUnavailable("the metadata driver is closed")
         creating = self.tasks.spawn(self._acquire(name, create), name=name)
+        creating.add_done_callback(lambda _: turn.release())
         try:
             return await shielded(creating)
         except asyncio.CancelledError:
@@ -141,16 +147,15 @@ class StoreClient:
 
     async def _acquire(self, name: str, create: Callable[[Transaction, list[H]], H | None]) -> H | None:
         tried: list[H] = []
-        async with self.session.creating:
-            try:
-                ephemeral = await self.change(name, lambda tx: create(tx, tried))
-            except BaseException:
-                for left_behind in tried:
-                    self.session.abandon(left_behind)
-                raise
-            if ephemeral is not None:
-                self.session.hold(ephemeral)
-            return ephemeral
+        try:
+            ephemeral = await self.change(name, lambda tx: create(tx, tried))
+        except BaseException:
+            for left_behind in tried:
+                self.session.abandon(left_behind)
+            raise
+        if ephemeral is not None:
+            self.session.hold(ephemeral)
+        return ephemeral
 
     def _abandon(self, creating: asyncio.Task[H | None]) -> None:
         """Clean up the ephemeral record of a creation whose caller was cancelled."""

@@ -169,7 +169,7 @@ class Tree(RecordTree):
             tx.put(Table.TREE, node.key, data, session=session)
             return node
 
-        node = await self._link.acquire("tree.create_ephemeral", create)
+        node = await self._link.acquire("tree.create_ephemeral", create, directory)
         assert node is not None
         return node
 
@@ -179,7 +179,7 @@ class RecordEphemeral(EphemeralRecord):
 
     def __init__(self, link: StoreClient, path: str, session: int) -> None:
         super().__init__(Table.TREE, record_key(path), session)
-        self.path = path
+        self.path, self.directory = path, parent_of(path)
         self._link = link
 
     async def release(self) -> None:

@@ -72,6 +72,8 @@ class LogLock:
         """Runs before a reacquired lock counts as held. Its `NotOwnerError` ends the lock."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when the lock is in doubt, reacquired or lost."""
+        self.on_queued: Callable[[], None] = lambda: None
+        """Called before `acquire` waits for another client."""
 
     @property
     def is_certain(self) -> bool:
@@ -224,6 +226,7 @@ class LogLock:
                 if owner is not None:
                     raise self._taken_by(owner)
                 continue  # it has left just now
+            self.on_queued()
             await self._until_gone(f"{self._directory}/{ahead[-1]}", member)
 
     async def _until_gone(self, path: str, member: EphemeralNode) -> None:

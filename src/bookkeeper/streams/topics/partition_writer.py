@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, Self
 
@@ -68,11 +68,14 @@ class _OwnedLog:
         """Return waits that end when another client asks for the lock, or the lock is lost or in doubt."""
         return [self._writer.lock_requested(), self._writer.ownership_lost(in_doubt=True)]
 
-    async def close(self) -> None:
-        """Release the stream. After an error or a timeout, its segment is left to the next owner's recovery."""
+    async def close(self, turns: asyncio.Semaphore | None = None) -> None:
+        """Release the stream. After an error or a timeout, its segment is left to the next owner's recovery.
+
+        `turns` bounds the writers that close concurrently. The wait for it counts towards the timeout.
+        """
         try:
             with suppress(BookKeeperError, TimeoutError):
-                async with asyncio.timeout(CLOSE_SECONDS):
+                async with asyncio.timeout(CLOSE_SECONDS), turns or nullcontext():
                     await self._writer.close()
         finally:
             await self._writer.abort()
@@ -88,10 +91,13 @@ class PartitionWriter(_OwnedLog):
         self.clock = stream.context.ledgers.clock
 
     @classmethod
-    async def open(cls, stream: Stream, confirm: Confirm, transactional: bool = False) -> Self:
-        """Lock and recover a partition. `confirm` must succeed before each of these steps."""
+    async def open(
+        cls, stream: Stream, confirm: Confirm, transactional: bool = False, on_queued: Callable[[], None] = lambda: None
+    ) -> Self:
+        """Lock and recover a partition. `confirm` must succeed before each of these steps, and `on_queued` is called
+        before a wait for another owner."""
         try:
-            lock = await stream.lock(LOCK_SECONDS, BROKER_ROLE, confirm)
+            lock = await stream.lock(LOCK_SECONDS, BROKER_ROLE, confirm, on_queued)
         except NotOwnerError as error:
             raise NotOwnerError(f"stream {stream.name} is locked by {error.owner or 'another writer'}") from None
         writer = await stream.open_writer(
