@@ -6,13 +6,15 @@ from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups import coordinator
 from bookkeeper.broker.partitions import appender, partition, producers
+from bookkeeper.metadata.transactions import TreeTransaction
 from bookkeeper.streams.producer_state import StoredProducers
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.topics import lists
+from tests.simulation.topic_races import Case, run_case
 from tests.unit.broker import test_producers as scripts
 
 from .registry import mutation, returning
-from .searches import BrokerScript, Seeds
+from .searches import BrokerScript, Script, Seeds
 
 BROKER = Seeds("broker")
 
@@ -64,7 +66,7 @@ def an_unknown_topic_is_no_retriable_failure(monkeypatch):
 
 @mutation(BROKER)
 def leaders_change_within_an_epoch(monkeypatch):
-    monkeypatch.setattr(epochs.LeaderEpoch, "next_assignment", returning([]))
+    monkeypatch.setattr(epochs.LeaderEpoch, "advance_in", returning(None))
 
 
 @mutation(BROKER)
@@ -84,3 +86,15 @@ def a_list_keeps_the_parts_that_it_has_read(monkeypatch):
         return head, {**parts, **known} if path.endswith("/acls") else parts
 
     monkeypatch.setattr(lists, "read_parts", read_parts)
+
+
+class TopicRaces(Script):
+    """Pauses an operation on topics at one step after another, while a second process deletes the topic."""
+
+    def play(self, seed):
+        run_case(Case(self._scenario, seed, "pause", "delete"))
+
+
+@mutation(TopicRaces("create", limit=40))
+def a_transaction_does_not_check_what_it_has_only_read(monkeypatch):
+    monkeypatch.setattr(TreeTransaction, "_checks", lambda *_: ())

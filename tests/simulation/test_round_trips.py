@@ -23,6 +23,8 @@ from tests.simulation.on_etcd import MEMBERS, play
 ROUND_TRIP = 0.02
 OPTIONS = WorldOptions(NetworkOptions(ROUND_TRIP / 2, 0, 0, 0, 0), workers=WorkerOptions(1e-6, 0, 0, 0))
 RECORDS = [KafkaRecord(b"x")]
+BROKER = SimulatedBrokers.address("k1")
+"""For administration. Its etcd member leads in one of the three counts."""
 
 
 class Nodes:
@@ -94,7 +96,7 @@ async def seek(nodes):
 
 async def create_topic(nodes):
     topic = {"name": f"new-{nodes.s.etcd.leader}", "num_partitions": 3, "replication_factor": -1}
-    count = await nodes.count(nodes.client.call(None, "CreateTopics", topics=[topic]))
+    count = await nodes.count(nodes.client.call(BROKER, "CreateTopics", topics=[topic]))
     assert (await nodes.namespace.topics.get(topic["name"])).partitions == 3
     return count
 
@@ -104,9 +106,18 @@ async def delete_topic(nodes):
     name, client = f"new-{nodes.s.etcd.leader}", nodes.client
     for index in range(3):
         assert not (await client.retry(partial(client.produce, name, index, encode_batch(RECORDS))))["error_code"]
-    count = await nodes.count(client.call(None, "DeleteTopics", topic_names=[name]))
+    count = await nodes.count(client.call(BROKER, "DeleteTopics", topic_names=[name]))
     assert not await nodes.namespace.exists(f"{name}/0")
     return count
+
+
+async def create_on_first_use(nodes):
+    async def create():
+        response = await nodes.client.call(BROKER, "Metadata", topics=topics, allow_auto_topic_creation=True)
+        assert [each["partitions"][0]["error_code"] for each in response["topics"]] == [0] * 24
+
+    topics = [{"name": f"used-{nodes.s.etcd.leader}-{number}"} for number in range(24)]
+    return await nodes.count(create())
 
 
 async def failover(nodes, moved=48):
@@ -156,13 +167,15 @@ def round_trips(operation, seed=1, leaders=MEMBERS):
         (roll, 24),
         (slowest_append_during_a_roll, 11),
         (seek, 5),
-        (create_topic, 82),
-        (delete_topic, 195),
+        (create_topic, 15),
+        (delete_topic, 30),
+        (create_on_first_use, 40),
     ],
 )
 def test_an_operation_stays_within_its_round_trips(operation, limit):
     assert round_trips(operation) <= limit
 
 
+@pytest.mark.long
 def test_a_takeover_of_48_partitions_stays_within_its_round_trips():
     assert round_trips(failover, leaders=MEMBERS[:1]) <= 60

@@ -89,16 +89,17 @@ class Broker:
         access = AclApis(self.authorizer), UserApis(self._stored_users)
         groups = GroupApis(shared, self.coordinators), ConsumerGroupApis(shared, self.coordinators)
         coordinated = *groups, TransactionApis(shared, self.coordinators, self.partitions)
+        tasks = TaskScope(runtime, "broker")
         uses_sasl = any(listener.sasl for listener in config.bound())
         self.service = Service(
             runtime,
             config,
-            _handlers(producers, consumers, AdminApis(shared), *coordinated, *access),
+            _handlers(producers, consumers, AdminApis(shared, tasks), *coordinated, *access),
             producers.produce,
             Pool(config.queued_max_request_bytes),
             producing,
             sending,
-            TaskScope(runtime, "broker"),
+            tasks,
             min(config.max_connections, max(runtime.open_files_limit() - RESERVED_FILES, RESERVED_FILES)),
             self.authorizer,
             MappingRules(config.ssl_principal_mapping_rules),

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from .api import Runtime
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
@@ -63,14 +64,19 @@ async def first_completed(waits: Iterable[Coroutine[Any, Any, object]]) -> None:
             raise result
 
 
+async def both(first: Awaitable[S], second: Awaitable[T]) -> tuple[S, T]:
+    """Run two steps concurrently, each to its end, and return their results. The first's error has precedence."""
+    one, other = await asyncio.gather(first, second, return_exceptions=True)
+    if isinstance(one, BaseException):
+        raise one
+    if isinstance(other, BaseException):
+        raise other
+    return one, other
+
+
 async def overlapped(first: Awaitable[object], second: Awaitable[T]) -> T:
-    """Run two steps concurrently, each to its end, and return the second's result. The first's error has precedence."""
-    outcome, result = await asyncio.gather(first, second, return_exceptions=True)
-    if isinstance(outcome, BaseException):
-        raise outcome
-    if isinstance(result, BaseException):
-        raise result
-    return result
+    """Like `both`, but return only the second's result."""
+    return (await both(first, second))[1]
 
 
 def _cancellations() -> int:

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
 from ..client.client import BookKeeper
 from ..errors import Unsupported
+from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
+from ..runtime.tasks import overlapped
 from .decisions import DecisionReceipts
+from .formats.label import Decision
 from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
 from .names.shared_reads import SharedReads
-from .restore_gate import RestoreGate, RollForward
+from .restore_gate import GateClosed, RestoreGate, RollForward
 from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy
 from .segments.ledgers import Replication, StreamLedgers
 from .segments.receipts import Receipts
 from .settings import SettingsRecord, StreamSettings
 from .transactions.notices import Notices
+
+T = TypeVar("T")
 
 
 class NamespaceContext:
@@ -46,6 +54,32 @@ class NamespaceContext:
         self.decisions = DecisionReceipts(client, path, self.default_receipts)
         self._uses_stored_replication = replication is None
         self._client_id = client_id or self.runtime.hostname()
+
+    async def transact(
+        self,
+        function: Callable[[TreeTransaction], Awaitable[T]],
+        *,
+        receipt: Callable[[T], Awaitable[Decision | None]] | None = None,
+        then: Callable[[T], Awaitable[object]] | None = None,
+    ) -> T:
+        """Run a transaction (`metadata.transactions`) once a restored store was rolled forward, and return its result.
+
+        If that result is not empty, it is passed to `receipt`, whose decision is stored, and only after that to `then`.
+        """
+
+        try:
+            result = await transact(self.tree, lambda tx: overlapped(self.gate.require_open(), function(tx)))
+        except GateClosed:
+            await self.gate.enter()
+            result = await transact(self.tree, function)
+        async with self.decisions.pending() as pending:
+            if result and receipt is not None:
+                pending.open()
+                if (decision := await receipt(result)) is not None:
+                    await pending.store(decision)
+            if result and then is not None:
+                await then(result)
+        return result
 
     def settings(self, name: str) -> StreamSettings:
         """Return access to the policy and schema of a stream, which need not exist."""

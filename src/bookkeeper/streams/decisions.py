@@ -10,13 +10,15 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
 from ..client.client import BookKeeper
 from ..errors import BookKeeperError, MetadataStoreError, text_of
 from ..metadata.backup_status import request_backup
+from ..runtime.shielding import shielded
+from ..runtime.tasks import both
 from .formats.label import Decision, Kind, Label
 from .segments.receipts import Receipt, Receipts
 
@@ -48,11 +50,12 @@ class DecisionReceipts:
 
     async def store(self, decision: Decision) -> str | None:
         """Store the receipt of a committed change, before it is acknowledged. Return the receipt's name, if any."""
-        if (receipt := await self._begin(replace(decision, committed=True))) is None:
-            await self._miss()
-            return None
-        await receipt.close()
-        return receipt.name
+        async with self.pending() as receipt:
+            return await receipt.store(decision)
+
+    def pending(self) -> aclosing[PendingReceipt]:
+        """Return a context for a receipt whose ledger can be created before its decision is known."""
+        return aclosing(PendingReceipt(self))
 
     @asynccontextmanager
     async def around(self, intent: Decision, outcome: Describe, refused: Describe | None = None) -> AsyncIterator[None]:
@@ -60,15 +63,16 @@ class DecisionReceipts:
 
         That is for a change which nobody else completes. If its client dies, a restore at least knows of the attempt.
         """
-        receipt = await self._begin(intent)
+        receipt = await self._open()
         try:
+            is_stored = await self._add(receipt, intent)
             try:
                 yield
             except BookKeeperError as error:
-                if receipt is not None and not isinstance(error, MetadataStoreError):  # else it may yet be applied
+                if is_stored and not isinstance(error, MetadataStoreError):  # else it may yet be applied
                     await self._complete(receipt, refused or outcome)
                 raise
-            if receipt is None or not await self._complete(receipt, outcome):
+            if not is_stored or not await self._complete(receipt, outcome):
                 await self._miss()
         finally:
             if receipt is not None:
@@ -79,22 +83,27 @@ class DecisionReceipts:
         with suppress(BookKeeperError):
             await (await self._receipts()).discard(name)
 
-    async def _begin(self, decision: Decision) -> Receipt | None:
-        async def begin() -> Receipt:
-            return await (await self._receipts()).begin(self._label(decision))
+    async def _open(self) -> Receipt | None:
+        async def create() -> Receipt:
+            ledger_id, receipts = await both(self._context.driver.ids.allocate(), self._receipts())
+            return await receipts.open(reserved=ledger_id)
 
         is_due = self.enabled and self._context.runtime.now() >= self._paused_until
-        return await self._attempt(begin()) if is_due else None
+        return await self._attempt(create()) if is_due else None
 
-    async def _complete(self, receipt: Receipt, outcome: Describe) -> bool:
-        async def complete() -> bool:
-            await receipt.add(self._label(replace(await outcome(), committed=True)))
+    async def _add(self, receipt: Receipt | None, decision: Decision) -> bool:
+        async def given() -> Decision:
+            return decision
+
+        return await self._complete(receipt, given, committed=decision.committed)
+
+    async def _complete(self, receipt: Receipt | None, outcome: Describe, *, committed: bool = True) -> bool:
+        async def add(receipt: Receipt) -> bool:
+            decision = replace(await outcome(), committed=committed)
+            await receipt.add(Label(Kind.RECEIPT, self._namespace, [], [], decision=decision))
             return True
 
-        return bool(await self._attempt(complete()))
-
-    def _label(self, decision: Decision) -> Label:
-        return Label(Kind.RECEIPT, self._namespace, [], [], decision=decision)
+        return receipt is not None and bool(await self._attempt(add(receipt)))
 
     async def _attempt(self, step: Awaitable[T]) -> T | None:
         try:
@@ -122,3 +131,38 @@ class DecisionReceipts:
                 await request_backup(self._context.driver.unwrapped, self._context.runtime.wall_ms())
         except BookKeeperError as error:
             log.warning("cannot ask for a metadata backup: %s", error)
+
+
+class PendingReceipt:
+    """The receipt of one change. Its ledger is created and closed in the background, to save the change that time."""
+
+    def __init__(self, receipts: DecisionReceipts) -> None:
+        self._receipts = receipts
+        self._spawn = receipts._context.runtime.spawn
+        self._opening: asyncio.Task[Receipt | None] | None = None
+        self._closing: asyncio.Task[None] | None = None
+
+    def open(self) -> asyncio.Task[Receipt | None]:
+        """Start creating the ledger. Idempotent. If it stays empty, it expires as any receipt does.
+
+        The change must be committed already. A restore assumes that a backup has it if the ledger's id is older.
+        """
+        self._opening = self._opening or self._spawn(self._receipts._open(), name="opening a receipt")
+        return self._opening
+
+    async def store(self, decision: Decision) -> str | None:
+        """Like `DecisionReceipts.store`."""
+        receipt = await shielded(self.open())
+        if not await self._receipts._add(receipt, replace(decision, committed=True)) or receipt is None:
+            await self._receipts._miss()
+            return None
+        self._closing = self._spawn(receipt.close(), name="closing a receipt")
+        return receipt.name
+
+    async def aclose(self) -> None:
+        if self._closing is not None:
+            await self._closing
+        elif self._opening is not None and self._opening.cancel():
+            await asyncio.wait([self._opening])
+        elif self._opening is not None and not self._opening.cancelled() and (receipt := self._opening.result()):
+            await receipt.close()

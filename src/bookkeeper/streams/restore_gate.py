@@ -21,6 +21,10 @@ log = logging.getLogger(__name__)
 RollForward = Callable[[], Awaitable[object]]
 
 
+class GateClosed(Exception):
+    """The caller must discard what it has read, and wait in `RestoreGate.enter`."""
+
+
 class RestoreGate:
     """The gate of one open namespace. `tree` is the cluster's store. Without `roll_forward`, it is always open."""
 
@@ -46,6 +50,11 @@ class RestoreGate:
         self.pending = state is not None and not state.done
         self.new_topics = frozenset(state.new_topics.get(self._namespace, ()) if state else ())
         return self.pending
+
+    async def require_open(self) -> None:
+        """Raise `GateClosed` if `enter` would wait. Unlike that, this may run concurrently with a change's reads."""
+        if self._roll_forward is not None and await self.check():
+            raise GateClosed
 
     async def enter(self) -> None:
         """Return once streams may change. Raises `MetadataError` while bookies have yet to report or respond."""

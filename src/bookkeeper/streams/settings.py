@@ -19,7 +19,7 @@ from .errors import SchemaError
 from .formats.keyed import Codec
 from .formats.label import StreamLabel
 from .names.logs import LogRecords, Logs
-from .names.namespaces import NamespaceSettings
+from .names.namespaces import NamespaceSettings, Stamped
 from .policies.compaction import CompactionPolicy, MergingPolicy
 from .retention.choice import RetentionPolicy
 from .retention.mark import load_mark
@@ -153,10 +153,7 @@ class StreamSettings(SettingsRecord):
 
     async def describe(self, records: LogRecords) -> StreamLabel:
         """Return the stream's identity with its own and the namespace's settings, which are read together."""
-        (defaults, shared), (own, stamp) = await self._records.stamped(None, self._name)
-        return StreamLabel(
-            self._name, records.life, own, defaults, records.topic_mark, stamp=stamp, defaults_stamp=shared
-        )
+        return label_of(records, await self._records.stamped(None, self._name))
 
     async def keyed(self) -> bool:
         """Return whether the stream's records have keys and headers, even if the rest of its policy is invalid."""
@@ -259,6 +256,13 @@ def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:
             "`bookkeeper stream add-columns`"
         )
     return schema
+
+
+def label_of(records: LogRecords, settings: Stamped) -> StreamLabel:
+    """Describe a stream without its segments, given the namespace's settings and its own."""
+    (defaults, shared), (own, stamp) = settings
+    name, mark = records.paths.name, records.topic_mark
+    return StreamLabel(name, records.life, own, defaults, mark, stamp=stamp, defaults_stamp=shared)
 
 
 def policy_of(stream: StreamLabel) -> StreamPolicy:

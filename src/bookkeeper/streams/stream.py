@@ -15,7 +15,7 @@ from functools import partial
 
 from ..errors import BKError, BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
 from ..metadata.tree import Create, Listing
-from ..runtime.tasks import overlapped
+from ..runtime.tasks import both, overlapped
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
@@ -107,13 +107,20 @@ class Stream:
     async def describe(self) -> StreamLabel:
         """Return what a receipt says of the stream: its identity, its settings and its last completed segment. A
         damaged part is left out, because such a stream can still be deleted."""
-        found = StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
-        with suppress(StreamMetadataError):
-            found = await self.settings.describe(self.records)
-        with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
-            completed = [each for each in await self.segments.listed(NEWEST) if each.completed]
-            if completed and completed[-1].sequence_id >= 0:
-                found = found.with_segments(completed[-1])
+
+        async def with_settings() -> StreamLabel:
+            with suppress(StreamMetadataError):
+                return await self.settings.describe(self.records)
+            return StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
+
+        async def newest() -> Sequence[SegmentMetadata]:
+            with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
+                return await self.segments.listed(NEWEST)
+            return ()
+
+        found, segments = await both(with_settings(), newest())
+        if (completed := [each for each in segments if each.completed]) and completed[-1].sequence_id >= 0:
+            found = found.with_segments(completed[-1])
         await self.segments.check_identity()
         return found
 

@@ -12,7 +12,7 @@ import bookkeeper
 from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.errors import ServiceUnavailable, StreamMetadataError
-from bookkeeper.streams.topics import Topic, TopicLimitError, Topics, catalog
+from bookkeeper.streams.topics import Topic, TopicLimitError, Topics, topic_list
 from bookkeeper.streams.topics.acls import Acl, AclList, Acls, Operation, ResourceType
 from bookkeeper.streams.topics.credentials import Credential, Credentials
 from bookkeeper.streams.topics.growth import Growths
@@ -100,7 +100,7 @@ async def test_a_change_among_5000_rows_writes_under_32_kb(ns, monkeypatch):
 
 async def test_the_size_limit_refuses_only_growth(ns, monkeypatch):
     await Topics(ns).create("a")
-    monkeypatch.setattr(catalog, "MAX_RECORD_BYTES", 100)
+    monkeypatch.setattr(topic_list, "MAX_RECORD_BYTES", 100)
     with pytest.raises(TopicLimitError, match=r"delete topics$"):
         await Topics(ns).create("b")
     await Topics(ns).delete("a")

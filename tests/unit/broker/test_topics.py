@@ -1,6 +1,7 @@
 """Creating, changing and deleting topics (spec broker §2)."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -10,7 +11,9 @@ from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.segments.ledgers import StreamLedgers
-from bookkeeper.streams.topics import TopicExistsError, Topics, catalog, partition_offsets
+from bookkeeper.streams.topics import Topic, TopicExistsError, Topics, catalog, partition_offsets, topic_list
+from bookkeeper.streams.topics.changes import TopicChanges
+from bookkeeper.streams.topics.topic import State
 
 from .rig import simulated
 
@@ -46,7 +49,7 @@ async def test_invalid_topics_are_refused(k, monkeypatch):
         assert (Code(result["error_code"]), bool(result["error_message"])) == (code, True)
     topic = {"name": "checked", "num_partitions": 1, "replication_factor": 3}
     assert not (await k.call("CreateTopics", topics=[topic], validate_only=True))["topics"][0]["error_code"]
-    monkeypatch.setattr(catalog, "MAX_RECORD_BYTES", 100)
+    monkeypatch.setattr(topic_list, "MAX_RECORD_BYTES", 100)
     assert (await k.metadata("x", create=True))["error_code"] == Code.POLICY_VIOLATION
     assert [topic.name for topic in await k.topics.list()] == ["stream", "t"]
     assert not (await k.call("DeleteTopics", topic_names=["t"]))["responses"][0]["error_code"]
@@ -135,14 +138,14 @@ async def test_a_paused_operation_does_not_touch_a_later_topic(k, operation):
     await k.create()
     tool = Topics(await namespace_on(k.sim, "tool"))
     work = tool.delete("t") if operation == "delete" else tool.configure("t", lambda _: {"retention.ms": "1"})
-    step, paused = "_delete_stream" if operation == "delete" else "_prepare_stream", asyncio.Event()
-    original = getattr(tool, step)
+    owner, step = (tool._deletions, "_delete_chunk") if operation == "delete" else (tool._changes, "_prepare_rest")
+    original, paused = getattr(owner, step), asyncio.Event()
 
     async def late(*arguments):
         await paused.wait()
-        await original(*arguments)
+        return await original(*arguments)
 
-    setattr(tool, step, late)
+    setattr(owner, step, late)
     task = k.sim.begin("tool", work)
     await asyncio.sleep(1)
     await k.call("DeleteTopics", topic_names=["t"])
@@ -204,11 +207,14 @@ async def test_a_topic_takes_over_no_stream_that_has_records(k):
 @pytest.mark.parametrize("deleting", [False, True])
 @simulated()
 async def test_an_interrupted_operation_spares_a_stream_that_got_records_meanwhile(k, growing, deleting):
-    tool = Topics(k.ns)
-    tool.finish = lambda _: write_natively(k, "t/2")
+    """Releases up to 0.6.0 list the change first, and create the streams afterwards."""
+    topic = Topic("t", "1" * 32, 0, (), {"retention.ms": "1"})
     if growing:
         await k.create(retention_ms=1)
-    await (tool.add_partitions("t", 3) if growing else tool.create("t", 3, {"retention.ms": "1"}))
+        topic = await k.topics.get("t")
+    leaders = (*topic.leaders, -1, -1, -1)[:3]
+    await k.topics.update(lambda _: {"t": replace(topic, leaders=leaders, state=State.CHANGING)})
+    await write_natively(k, "t/2")
     await (k.topics.delete("t") if deleting else asyncio.sleep(25))
     left = [(len(topic.leaders), topic.state) for topic in (await k.topics.stored()).values()]
     assert left == [(1, "ready")] * (growing and not deleting)
@@ -230,7 +236,7 @@ async def test_a_growth_records_the_end_of_all_acknowledged_records(k):
 async def test_a_delayed_deletion_spares_a_new_stream_of_the_same_name(k):
     await write_natively(k, "t")
     tool = Topics(k.ns)
-    tool.finish = k.ns.delete
+    tool._finish_deletion = lambda topic: k.ns.delete(topic.name)
     await tool.delete("t")
     await write_natively(k, "t")
     await k.topics.finish("t")
@@ -300,7 +306,7 @@ async def test_an_interrupted_creation_keeps_the_replication_factor(k, monkeypat
         raise StreamConflictError("interrupted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Topics, "finish", fail)
+        patch.setattr(TopicChanges, "_make_ready", fail)
         await k.call("CreateTopics", topics=[{"name": "t", "num_partitions": 1, "replication_factor": 3}])
     await asyncio.sleep(30)
     assert len((await k.metadata())["partitions"][0]["replica_nodes"]) == 3

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import compress, cycle, islice
 from typing import TypeAlias, TypeVar
 
 from ...errors import BookKeeperError, LockError, NotOwnerError
+from ...runtime import TaskScope
+from ...runtime.tasks import overlapped
 from ...streams.topics.acls import Operation
 from ...streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
 from ...streams.topics.config_table import SETTINGS, Kind
-from ...streams.topics.configs import checked_configs, config_warnings, default_configs
+from ...streams.topics.configs import checked_configs, config_warnings, default_configs, new_policy
 from ...streams.topics.errors import TopicExistsError, TopicLimitError, TopicNotFoundError
+from ...streams.topics.requests import NewTopic
 from ...streams.topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
 from ...streams.topics.topic import State as TopicState
 from ..access.authorizer import CLUSTER, TOPIC, Access
@@ -28,6 +33,11 @@ from ..partitions.partition import Shared
 log = logging.getLogger(__name__)
 
 CONCURRENT_TOPICS = 8
+MAX_OPERATIONS = 64
+"""The most requests whose creations, growths or deletions of topics are in progress. Further ones wait."""
+
+UNFINISHED = "the operation did not finish within the request's timeout, and continues"
+
 MAX_AUTO_CREATED = 100
 """The most topics that one Metadata request creates. Clients retry for the rest."""
 
@@ -58,7 +68,9 @@ def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
 class AdminApis:
     """Handlers for Kafka's admin APIs. Bookies replicate the data, so replicas are nominal and always in sync."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, tasks: TaskScope) -> None:
+        self._tasks, self._now = tasks, shared.runtime.now
+        self._operations = asyncio.Semaphore(MAX_OPERATIONS)
         self._namespace = shared.namespace
         self._config = shared.config
         self._cluster = shared.cluster
@@ -133,15 +145,18 @@ class AdminApis:
         missing = [name for name in unverified if create and name not in cluster.topics]
         denied = compress(missing, await paced(partial(_creation_denial, access), missing))
         errors = dict.fromkeys(denied, Code.TOPIC_AUTHORIZATION_FAILED)
-        for name in [name for name in missing if name not in errors][:MAX_AUTO_CREATED]:
-            try:
-                await self._catalog.create(name, self._config.num_partitions)
+
+        def report(name: str, outcome: Topic | BookKeeperError) -> None:
+            if isinstance(outcome, Topic):
                 log.info("created topic %s on its first use", name)
-            except TopicExistsError as error:
-                log.info("topic %s is not created on its first use: %s", name, error)
-            except BookKeeperError as error:
-                log.warning("cannot create topic %s: %s", name, error)
-                errors[name] = kafka_error(error, Code.LEADER_NOT_AVAILABLE).error_code
+            elif isinstance(outcome, TopicExistsError):
+                log.info("topic %s is not created on its first use: %s", name, outcome)
+            else:
+                log.warning("cannot create topic %s: %s", name, outcome)
+                errors[name] = kafka_error(outcome, Code.LEADER_NOT_AVAILABLE).error_code
+
+        allowed = [name for name in missing if name not in errors][:MAX_AUTO_CREATED]
+        await self._catalog.create_all([NewTopic(name, self._config.num_partitions) for name in allowed], report)
         await cluster.await_leaders([name for name in unverified if name not in before])
         return errors
 
@@ -201,72 +216,128 @@ class AdminApis:
 
         return await gather_paced(one, items, CONCURRENT_TOPICS)
 
+    async def _within(self, timeout_ms: int, work: Callable[[], Coroutine[object, object, None]]) -> None:
+        """Wait for a request's work up to its timeout, or to the end without one. The work continues in any case."""
+        await self._operations.acquire()
+        task = self._tasks.spawn(work(), name="topic operation")
+        task.add_done_callback(lambda _: self._operations.release())
+        await asyncio.wait([task], timeout=timeout_ms / 1000 if timeout_ms > 0 else None)
+
     async def create_topics(self, request: Request[wire.CreateTopicsRequest]) -> Message:
-        async def create(wanted: wire.CreatableTopic) -> Message:
-            if denial := _creation_denial(request.access, name := wanted["name"]):
+        wanted, outcomes = dict[str, NewTopic](), dict[str, Topic | BookKeeperError]()
+
+        async def validate(each: wire.CreatableTopic) -> None:
+            if denial := _creation_denial(request.access, name := each["name"]):
                 raise denial
             if name in self._cluster.topics and await self._catalog.get(name):
                 raise TopicExistsError(f"topic {name} already exists")
-            count, factor = _partitions_and_factor(wanted)
+            count, factor = _partitions_and_factor(each)
             count = self._config.num_partitions if count == -1 else count
-            configs = {each["name"]: each["value"] for each in wanted["configs"] if each["value"] is not None}
-            topic = await self._catalog.create(
-                name,
-                count,
-                configs,
-                dry_run=request.body["validate_only"],
-                replication_factor=factor if factor > 0 else None,
-            )
-            _log_warnings(topic)
-            await self._cluster.await_leaders([topic.name])
-            if not request.access.allows(Operation.DESCRIBE_CONFIGS, TOPIC, name):
-                return {"topic_id": bytes.fromhex(topic.id)}
-            return {
-                "topic_id": bytes.fromhex(topic.id),
-                "num_partitions": count,
-                "replication_factor": factor if factor > 0 else self._factor(topic),
-                "configs": await self._topic_configs(topic),
-            }
+            configs = {one["name"]: one["value"] for one in each["configs"] if one["value"] is not None}
+            wanted[name] = NewTopic(name, count, configs, factor if factor > 0 else None)
 
-        return {"topics": await self._for_each(request.body["topics"], create, lambda each: {"name": each["name"]})}
+        def describe(result: Message) -> Message:
+            if "error_code" in (result := _with_outcome(outcomes, result)):
+                return result
+            topic = _outcome(outcomes, name := result["name"])
+            _log_warnings(topic)
+            result = result | {"topic_id": bytes.fromhex(topic.id)}
+            if request.access.allows(Operation.DESCRIBE_CONFIGS, TOPIC, name):
+                result["num_partitions"] = topic.partitions
+                result["replication_factor"] = wanted[name].replication_factor or self._factor(topic)
+                result["configs"] = _topic_configs(topic, default_configs(new_policy(topic, defaults)))
+            return result
+
+        results = await self._for_each(request.body["topics"], validate, _topic_name)
+        is_dry_run = request.body["validate_only"]
+        create = partial(self._catalog.create_all, [*wanted.values()], outcomes.__setitem__, is_dry_run)
+        defaults = await overlapped(self._within(request.body["timeout_ms"], create), self._catalog.defaults())
+        created = [] if is_dry_run else [outcome for outcome in outcomes.values() if isinstance(outcome, Topic)]
+        with suppress(BookKeeperError):  # the creation is done all the same
+            await self._cluster.await_created(created)
+        return {"topics": await paced(describe, results)}
 
     async def create_partitions(self, request: Request[wire.CreatePartitionsRequest]) -> Message:
-        async def grow(wanted: wire.CreatePartitionsTopic) -> None:
+        outcomes: dict[str, Topic | BookKeeperError] = {}
+
+        async def validate(wanted: wire.CreatePartitionsTopic) -> None:
             request.access.check(Operation.ALTER, TOPIC, wanted["name"])
             topic = await self._catalog.get(wanted["name"]) if wanted["assignments"] else None
             if topic is not None and 0 < wanted["count"] - topic.partitions != len(wanted["assignments"] or ()):
                 raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "expected one assignment for each new partition")
-            await self._catalog.add_partitions(wanted["name"], wanted["count"], dry_run=request.body["validate_only"])
-            await self._cluster.await_leaders([wanted["name"]])
+            counts[wanted["name"]] = wanted["count"]
 
-        return {"results": await self._for_each(request.body["topics"], grow, lambda each: {"name": each["name"]})}
+        async def grow(name: str) -> None:
+            try:
+                topic = await self._catalog.add_partitions(name, counts[name], dry_run=request.body["validate_only"])
+                with suppress(BookKeeperError):  # the growth is done all the same
+                    await self._cluster.await_leaders([name])
+                outcomes[name] = topic
+            except BookKeeperError as error:
+                outcomes[name] = error
+
+        async def grow_all() -> None:
+            await gather_paced(grow, counts, CONCURRENT_TOPICS)
+
+        counts: dict[str, int] = {}
+        results = await self._for_each(request.body["topics"], validate, _topic_name)
+        await self._within(request.body["timeout_ms"], grow_all)
+        return {"results": await paced(partial(_with_outcome, outcomes), results)}
 
     async def delete_topics(self, request: Request[wire.DeleteTopicsRequest]) -> Message:
-        async def delete(wanted: wire.DeleteTopicState) -> Message:
+        wanted, outcomes = dict[str, str | None](), dict[str, BookKeeperError | None]()
+
+        async def validate(each: wire.DeleteTopicState) -> Message:
             if not self._config.delete_topic_enable:
                 code = Code.TOPIC_DELETION_DISABLED if request.version >= 3 else Code.INVALID_REQUEST
                 raise KafkaError(code, "delete.topic.enable is false")
-            topic_id = wanted["topic_id"].hex() if any(wanted["topic_id"]) else None
-            if (wanted["name"] is None) == (topic_id is None):
+            topic_id = each["topic_id"].hex() if any(each["topic_id"]) else None
+            if (each["name"] is None) == (topic_id is None):
                 raise KafkaError(Code.INVALID_REQUEST, "give either the name or the id of a topic")
-            name = self._cluster.names.get(topic_id) if topic_id else wanted["name"]
+            name = self._cluster.names.get(topic_id) if topic_id else each["name"]
             if name is not None and (denial := await self._deletion_denial(request.access, name, bool(topic_id))):
                 visible = request.access.allows(Operation.DESCRIBE, TOPIC, name)
-                return {"name": name if visible else wanted["name"], **denial.fields()}
+                return {"name": name if visible else each["name"], **denial.fields()}
             if name is None or not is_topic_name(name):
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID if topic_id else Code.UNKNOWN_TOPIC_OR_PARTITION)
-            try:
-                await self._catalog.delete(name, topic_id=topic_id)
-                log.info("deleted topic %s", name)
-            except (NotOwnerError, LockError) as error:
-                log.warning("topic %s will be deleted when its streams are no longer in use: %s", name, error)
-            await self._cluster.refresh()
+            wanted[name] = topic_id if wanted.get(name, topic_id) else None
             return {"name": name}
 
-        await self._cluster.refresh()
+        if any(any(each["topic_id"]) for each in request.body["topics"]):
+            await self._cluster.refresh()
         named: list[wire.DeleteTopicState]
         named = [{"name": name, "topic_id": bytes(16)} for name in request.body["topic_names"]]
-        return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
+        results = await self._for_each([*named, *request.body["topics"]], validate, dict)
+        await self._delete(wanted, outcomes, request.body["timeout_ms"])
+        return {"responses": await paced(partial(_with_outcome, outcomes), results)}
+
+    async def _delete(
+        self, wanted: Mapping[str, str | None], outcomes: dict[str, BookKeeperError | None], timeout_ms: int
+    ) -> None:
+        """Delete topics by name and id. The controller finishes one whose streams are in use, which counts as deleted
+        only then, unless the request has no timeout."""
+        cluster, blocked, deadline = self._cluster, list[str](), self._now() + timeout_ms / 1000
+
+        def report(name: str, error: BookKeeperError | None) -> None:
+            if isinstance(error, NotOwnerError | LockError):
+                log.warning("topic %s will be deleted when its streams are no longer in use: %s", name, error)
+                blocked.append(name)
+                outcomes[name] = (
+                    KafkaError(Code.REQUEST_TIMED_OUT, f"{UNFINISHED}: {error}") if timeout_ms > 0 else None
+                )
+                return
+            if error is None:
+                log.info("deleted topic %s", name)
+            outcomes[name] = error
+
+        await self._within(timeout_ms, partial(self._catalog.delete_all, wanted, report))
+        with suppress(BookKeeperError, TimeoutError):
+            if any(name in cluster.topics and cluster.topics[name].partitions for name in wanted):
+                await cluster.refresh()
+            async with asyncio.timeout(deadline - self._now()):
+                for name in blocked if timeout_ms > 0 else ():
+                    await cluster.await_removal(name)
+                    outcomes[name] = None
 
     async def _deletion_denial(self, access: Access, name: str, by_id: bool) -> KafkaError | None:
         """Return the error to send if the ACLs do not allow a client to delete a topic, or None if they do."""
@@ -327,19 +398,11 @@ class AdminApis:
                     check_topic_name(name)
                 raise TopicNotFoundError(f"there is no topic {name}")
             else:
-                configs = await self._topic_configs(topic)
+                configs = _topic_configs(topic, default_configs(await self._catalog.policy(topic, 0)))
             plain: Message = {} if request.body["include_synonyms"] else {"synonyms": []}
             return {"configs": [config | plain for config in configs if not keys or config["name"] in keys]}
 
         return {"results": await self._for_each(request.body["resources"], describe, _resource_id)}
-
-    async def _topic_configs(self, topic: Topic) -> list[Message]:
-        own = {name: value for name, value in topic.configs.items() if value is not None}
-        values = default_configs(await self._catalog.policy(topic, 0)) | own
-        return [
-            _config(name, value, _TOPIC_CONFIG if name in own else _DEFAULT_CONFIG)
-            for name, value in sorted(values.items())
-        ]
 
     async def _broker_configs(self) -> list[Message]:
         configs, given = [], self._config.model_fields_set
@@ -388,9 +451,39 @@ class AdminApis:
         await self._cluster.refresh()
 
 
+def _topic_name(wanted: wire.CreatableTopic | wire.CreatePartitionsTopic) -> Message:
+    return {"name": wanted["name"]}
+
+
+def _outcome(outcomes: Mapping[str, T | BookKeeperError], name: str) -> T:
+    """Return the result of a topic's operation. Raises its error, or `KafkaError` if it has not finished."""
+    if isinstance(outcome := outcomes.get(name, KafkaError(Code.REQUEST_TIMED_OUT, UNFINISHED)), BookKeeperError):
+        raise outcome
+    return outcome
+
+
+def _with_outcome(outcomes: Mapping[str, object], result: Message) -> Message:
+    """Add the error of a topic's operation to the result of its validation."""
+    try:
+        if "error_code" not in result:
+            _outcome(outcomes, result["name"])
+    except BookKeeperError as error:
+        return result | kafka_error(error, Code.REQUEST_TIMED_OUT).fields()
+    return result
+
+
+def _topic_configs(topic: Topic, defaults: Mapping[str, str]) -> list[Message]:
+    own = {name: value for name, value in topic.configs.items() if value is not None}
+    values = {**defaults, **own}
+    return [
+        _config(name, value, _TOPIC_CONFIG if name in own else _DEFAULT_CONFIG)
+        for name, value in sorted(values.items())
+    ]
+
+
 def _may_be_outdated(topic: Topic | None) -> bool:
-    """Another broker may have acknowledged the topic's creation, and an adopted stream can change at any time."""
-    return topic is None or topic.adopted or (topic.state is TopicState.CHANGING and not topic.partitions)
+    """A broker may have acknowledged the topic's creation or deletion, and an adopted stream can change at any time."""
+    return topic is None or topic.adopted or not topic.partitions
 
 
 def _creation_denial(access: Access, name: str) -> KafkaError | None:

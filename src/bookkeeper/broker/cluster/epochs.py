@@ -20,9 +20,9 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from ... import Namespace
-from ...errors import MetadataError, StreamConflictError, StreamMetadataError
+from ...errors import MetadataError, StreamMetadataError
 from ...metadata.id_blocks import LAST_INITIAL_BLOCK
-from ...metadata.tree import Operation, Write
+from ...metadata.transactions import TreeTransaction
 from ...record_format import RecordFormat
 from ...runtime.tasks import first_completed
 from ...streams.topics.offsets import MAX_EPOCH, epoch_of
@@ -69,16 +69,12 @@ class _Record(NamedTuple):
 _FORMAT = RecordFormat(_Record, "leader epoch", error=StreamMetadataError, latest=2)
 
 
-def _encode(rows: Rows) -> bytes:
-    return _FORMAT.encode(_Record(2 if "assignment" in rows else 1, rows))
-
-
 class _Epochs(SharedValue[Rows]):
     def _parse(self, data: bytes) -> Rows:
         return _FORMAT.decode(data, self.path).rows
 
     def _encode(self, value: Rows) -> bytes:
-        return _encode(value)
+        return _FORMAT.encode(_Record(2 if "assignment" in value else 1, value))
 
 
 class LeaderEpoch:
@@ -92,7 +88,8 @@ class LeaderEpoch:
         self.stored = AssignmentEpoch()
         """As last read."""
         self._namespace = namespace
-        self._table = _Epochs(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/epoch", {})
+        self.path = f"{namespace.path}/{DIRECTORY}/epoch"
+        self._table = _Epochs(namespace.context.tree, self.path, {})
         self._raised = asyncio.Event()
         self._reading = asyncio.Lock()
         self._reads_started = self._reads_done = 0
@@ -126,15 +123,14 @@ class LeaderEpoch:
     async def read_assignment(self) -> AssignmentEpoch:
         return self._seen(await self._table.read())
 
-    async def next_assignment(self, expected: int) -> list[Operation]:
-        """Return the operations that raise the assignment epoch, for the transaction that stores new leaders. Raises
-        `StreamConflictError` unless its value is `expected`."""
-        node = await self._namespace.context.tree.get(self._table.path, fresh=True)
-        if self._seen(stored := self._table.decode(node)).latest != expected:
-            raise StreamConflictError("the leader epoch has changed")
-        if expected < 0 or node is None:
-            return []
-        return [Write(self._table.path, _encode({**stored, "assignment": following(expected)}), node.version)]
+    async def read_in(self, tx: TreeTransaction) -> int:
+        """Return the assignment epoch, and make the transaction depend on it."""
+        return self._seen(await self._table.read_in(tx)).latest
+
+    async def advance_in(self, tx: TreeTransaction) -> None:
+        """Raise the assignment epoch if it has started, in the transaction that stores new leaders."""
+        if "assignment" in (stored := await self._table.read_in(tx)):
+            self._table.write_in(tx, {**stored, "assignment": following(stored["assignment"])})
 
     async def synchronise(self, *, count_assignments: bool = False, shared: bool | None = None) -> None:
         """Advance this broker's epochs and the stored ones to the same values, and the record epoch to at least that of
@@ -167,7 +163,7 @@ class LeaderEpoch:
         await self.synchronise()
 
     async def follow(self, on_change: Callable[[], Awaitable[None]]) -> None:
-        async with aclosing(self._namespace.context.tree.watch(self._table.path)) as nodes:
+        async with aclosing(self._namespace.context.tree.watch(self.path)) as nodes:
             async for node in nodes:
                 self._seen(self._table.decode(node))
                 await on_change()

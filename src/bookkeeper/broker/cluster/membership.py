@@ -12,26 +12,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import chain, count
 from typing import NamedTuple
 
 from ... import Namespace
-from ...errors import BookKeeperError, MetadataError, RecordChanged, StreamMetadataError
+from ...errors import BookKeeperError, MetadataError, StreamMetadataError
 from ...metadata.id_blocks import LAST_INITIAL_BLOCK
-from ...metadata.tree import EphemeralNode, Operation
+from ...metadata.transactions import MAX_ATTEMPTS, TreeTransaction, transact
+from ...metadata.tree import EphemeralNode
+from ...metadata.tree import Node as Record
 from ...record_format import RecordFormat
 from ...runtime import TaskScope, guarded
-from ...runtime.tasks import first_completed
+from ...runtime.tasks import both, first_completed, overlapped
 from ...runtime.waiting.backoff import Backoff, Pauses
-from ...streams.topics.catalog import MAX_ATTEMPTS, Topics
 from ...streams.topics.configs import largest_record
 from ...streams.topics.lists import LargeTable, formats_upgraded
 from ...streams.topics.members import LEVEL, PARTITION_EPOCHS_LEVEL, Endpoint, Node, age_rank, read_brokers
+from ...streams.topics.requests import TopicRequests
 from ...streams.topics.tables import NODE_IDS, Rows, Table
-from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic
+from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic, when_ready
 from ...streams.topics.topic import State as TopicState
 from ..errors import Code, KafkaError, StartConflictError
 from .assignment import assign, with_epochs
@@ -42,7 +44,7 @@ log = logging.getLogger(__name__)
 RETRY = Backoff(first=0.1, longest=2.0)
 
 FINISH_AFTER_SECONDS = 10.0
-"""The controller finishes a topic operation that has made no progress for this long."""
+"""The controller joins a topic operation that is pending for this long. Its steps may be repeated harmlessly."""
 
 REMEMBERED_ADDRESSES = 2000
 
@@ -77,7 +79,7 @@ class Cluster:
     """A broker's registration and its cached view of the topics and brokers. Calls `on_change` when these change."""
 
     def __init__(self, namespace: Namespace, node_id: int | None, on_change: Callable[[], None]) -> None:
-        self.catalog = Topics(namespace)
+        self.catalog: TopicRequests = _Catalog(namespace, self)
         self.topics: Mapping[str, Topic] = {}
         self.brokers: dict[int, Node] = {}
         """The running brokers by node id, oldest first."""
@@ -95,6 +97,8 @@ class Cluster:
         self.failed_over_at = -math.inf
         """When the partitions of a broker that did not stop cleanly last got new leaders."""
         self._departed: dict[int, Node] = {}
+        self._created: set[str] = set()
+        """The ids of topics that this broker has made ready since its latest refresh began."""
         self._stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")
         self._assignment = AssignmentEpoch()
         """The assignment epoch that belongs to the leaders in `topics`."""
@@ -195,10 +199,9 @@ class Cluster:
             if self._refreshes_done >= needed:
                 return
             self._refreshes_started += 1
-            topics, assignment = await self._read_leaders()
-            brokers = await read_brokers(self._namespace, self.brokers)
-            if topics is not self.topics and any(topic.id not in self.names for topic in topics.values()):
-                await self.refresh_factors()  # their watch may lag behind
+            self._created.clear()
+            topics, assignment, brokers = await self._read_state()
+            topics = self._with_created(topics)
             self._refreshes_done = self._refreshes_started
             if topics is not self.topics or brokers != self.brokers or assignment != self._assignment:
                 self._assignment = assignment
@@ -208,16 +211,22 @@ class Cluster:
                 self._level = min((node.level for node in brokers.values()), default=LEVEL)
                 self._notify()
 
-    async def _read_leaders(self) -> tuple[Mapping[str, Topic], AssignmentEpoch]:
-        """Return the topics with their assignment epoch, which must be the same before and after they are read."""
-        topics, assignment = await self.catalog.stored(), self._assignment
-        if topics is self.topics and assignment == self.leader_epoch.stored:
-            return topics, assignment
+    async def _read_state(self) -> tuple[Mapping[str, Topic], AssignmentEpoch, dict[int, Node]]:
+        """Return the topics, their assignment epoch and the brokers.
+
+        The epoch must be the same before and after a moment at which the topics were current. The brokers and the
+        replication factors of new topics must be read after that moment, because their watches may lag behind.
+        """
+        before, known, is_recent = self.leader_epoch.stored, self.catalog.topic_list.cached, False
         for _ in range(MAX_ATTEMPTS):
-            before, assignment = assignment, await self.leader_epoch.read_assignment()
-            if assignment == before:
-                return topics, assignment
-            topics = await self.catalog.stored()
+            others = both(self.leader_epoch.read_assignment(), read_brokers(self._namespace, self.brokers))
+            has_new = known is not self.topics and any(topic.id not in self.names for topic in known.values())
+            reading = overlapped(self.refresh_factors(), others) if has_new else others
+            topics, (after, brokers) = await both(self.catalog.stored(), reading)
+            if after == before and (topics is known or is_recent):
+                return known, after, brokers
+            is_recent = after == before  # `topics` was read after that value
+            before, known = after, topics
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
     async def refresh_factors(self) -> None:
@@ -234,6 +243,28 @@ class Cluster:
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
             await self._changed.wait()
+
+    async def await_removal(self, name: str) -> None:
+        """Wait until a topic is no longer being deleted."""
+        await self.refresh()
+        await self._until(lambda: name not in self.topics or self.topics[name].state is not TopicState.DELETING)
+
+    async def await_created(self, created: Sequence[Topic]) -> None:
+        """Like `await_leaders`, for topics that this broker has just made ready. It may know their leaders already."""
+        known = [self.topics.get(topic.name) for topic in created]
+        pairs = zip(known, created, strict=True)
+        if not all(old and old.id == new.id and self.brokers.keys() >= {*old.leaders} for old, new in pairs):
+            await self.await_leaders([topic.name for topic in created])
+        elif created:
+            self._created.update(topic.id for topic in created)
+            self.topics = self._with_created(self.topics)
+            self._notify()
+
+    def _with_created(self, topics: Mapping[str, Topic]) -> Mapping[str, Topic]:
+        listed = (topics.get(self.names.get(topic_id, "")) for topic_id in self._created)
+        new = [each for each in listed if each and each.id in self._created and each.state is TopicState.CHANGING]
+        ready = {each.name: when_ready(each) for each in new if not each.partitions}
+        return {**topics, **ready} if ready else topics
 
     async def await_leaders(self, names: Sequence[str]) -> None:
         """Wait briefly until all partitions of these topics have running leaders. Missing topics are ignored."""
@@ -259,7 +290,7 @@ class Cluster:
         factors = self.catalog.factors.path
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "registering the broker": self._keep_registered,
-            "watching the topics": lambda: self._follow(self._tree.watch(self.catalog.path), self.refresh),
+            "watching the topics": lambda: self._follow(self.catalog.topic_list.watch(), self.refresh),
             "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory), self.refresh),
             "watching replication factors": lambda: self._follow(self._tree.watch(factors), self.refresh_factors),
             "watching the leader epoch": lambda: self.leader_epoch.follow(self.refresh),
@@ -382,9 +413,10 @@ class Cluster:
     def _is_controller(self) -> bool:
         return self.active and self.controller_id == self.node_id
 
-    def _assigned(self, topics: Mapping[str, Topic], current: int) -> dict[str, Topic]:
-        """Return the topics whose leaders or leader epochs must change, given the assignment epoch."""
-        assigned = assign(topics, self.brokers) if self._is_controller() else {}
+    def _assigned(self, topics: Mapping[str, Topic], current: int, names: Iterable[str]) -> dict[str, Topic]:
+        """Return those of the named topics whose leaders or leader epochs must change, given the assignment epoch."""
+        everything = assign(topics, self.brokers)
+        assigned = {name: everything[name] for name in names if name in everything}
         if current >= 0 and self.catalog.topic_list.in_parts:  # the whole form has no room for epochs
             moved = following(current) if self._needs_epoch(topics, assigned) else current
             stamp = partial(with_epochs, current=current, moved=moved)
@@ -397,16 +429,32 @@ class Cluster:
             return any(_moves(old, new))
         return any(topic.leaders != old[name].leaders for name, topic in new.items())
 
-    async def _assign(self) -> None:
-        async def raise_epoch(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> list[Operation]:
-            moves[:] = _moves(old, new)
-            return await self.leader_epoch.next_assignment(current) if self._needs_epoch(old, new) else []
+    async def assign_in(
+        self, tx: TreeTransaction, topics: Mapping[str, Topic], names: Iterable[str]
+    ) -> dict[str, Topic]:
+        """Like `_assigned`, for a transaction that stores the result. It raises the assignment epoch if need be."""
+        current = await self.leader_epoch.read_in(tx)
+        assigned = self._assigned(topics, current, names) if self.active else {}
+        if self._needs_epoch(topics, assigned):
+            await self.leader_epoch.advance_in(tx)
+        return assigned
 
-        moves: list[str] = []
-        await self._until(lambda: bool(self._assigned(self.topics, self._assignment.latest)))
+    async def _assign(self) -> None:
+        async def store(tx: TreeTransaction) -> list[str]:
+            await tx.hold(topic_list.updating)
+            await tx.prefetch([topic_list.path, self.leader_epoch.path])
+            stored = await topic_list.read_in(tx)
+            assigned = await self.assign_in(tx, stored.value, stored.value if self._is_controller() else ())
+            await topic_list.change_in(tx, stored, assigned)
+            return [*_moves(stored.value, assigned)]
+
+        def is_due() -> bool:
+            return self._is_controller() and bool(self._assigned(self.topics, self._assignment.latest, self.topics))
+
+        topic_list = self.catalog.topic_list
+        await self._until(is_due)
         await self.refresh()
-        current = self._assignment.latest
-        await self.catalog.update(lambda topics: self._assigned(topics, current), along=raise_epoch)
+        moves = await transact(self._tree, store)
         await self.refresh()
         for each in moves:
             log.info("leader epoch %d: %s", self.highest_epoch, each)
@@ -443,18 +491,34 @@ class Cluster:
             log.info("leader epochs rise with each change of leader, so brokers up to release 0.4.0 can no longer join")
 
     async def _finish_operations(self) -> None:
-        def unfinished() -> list[tuple[str, str, TopicState]]:
+        def unfinished() -> dict[tuple[str, TopicState], Topic]:
             topics = self.topics.values() if self._is_controller() else ()
-            return [(topic.name, topic.id, topic.state) for topic in topics if topic.state is not TopicState.READY]
+            return {(topic.id, topic.state): topic for topic in topics if topic.state is not TopicState.READY}
+
+        def report(name: str, error: BookKeeperError | None) -> None:
+            if error is not None:
+                log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)
 
         await self._until(lambda: bool(unfinished()))
         before = unfinished()
         await asyncio.sleep(FINISH_AFTER_SECONDS)
-        for name, _, _ in filter(before.__contains__, unfinished()):
-            try:
-                await self.catalog.finish(name)
-            except BookKeeperError as error:
-                log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)
+        await self.catalog.finish_all([topic for key, topic in unfinished().items() if key in before], report)
+
+
+class _Catalog(TopicRequests):
+    """Gives new topics their leaders in the transaction that creates them."""
+
+    def __init__(self, namespace: Namespace, cluster: Cluster) -> None:
+        super().__init__(namespace)
+        self._cluster = cluster
+
+    async def _with_leaders(
+        self, tx: TreeTransaction, stored: Mapping[str, Topic], new: dict[str, Topic]
+    ) -> dict[str, Topic]:
+        return new and new | await self._cluster.assign_in(tx, {**stored, **new}, new)
+
+    def _paths_for_leaders(self) -> Sequence[str]:
+        return [self._cluster.leader_epoch.path]
 
 
 def _moves(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> Iterator[str]:
@@ -493,28 +557,26 @@ class ProducerIds:
     async def next(self) -> int:
         """Return a new producer id. Raises `MetadataError`, `StreamMetadataError` and `KafkaError`."""
         async with self._reserving:
-            for _ in range(MAX_ATTEMPTS):
+            for _ in range(MAX_ATTEMPTS):  # `highest` may pass a block while it is being reserved
                 if self._next < self._block_end and self._runtime.now() < self._block_expiry:
                     self._next += 1
                     return self._next - 1
-                await self._tree.make(self._path)
-                counter, version = await self._read()
-                first = max(counter, self._next, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
-                data = _COUNTER.encode(_Counter(first + PRODUCER_ID_BLOCK, self._runtime.uuid()))
-                with suppress(RecordChanged):
-                    await self._tree.write(self._path, data, version)
-                    self._next, self._block_end = max(self._next, first), first + PRODUCER_ID_BLOCK
-                    self._block_expiry = self._runtime.now() + PRODUCER_ID_BLOCK_SECONDS
+                first = await transact(self._tree, self._reserve)
+                self._next, self._block_end = max(self._next, first), first + PRODUCER_ID_BLOCK
+                self._block_expiry = self._runtime.now() + PRODUCER_ID_BLOCK_SECONDS
         raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
+
+    async def _reserve(self, tx: TreeTransaction) -> int:
+        counter = self._decode(await tx.get(self._path))
+        first = max(counter, self._next, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
+        tx.put(self._path, _COUNTER.encode(_Counter(first + PRODUCER_ID_BLOCK, self._runtime.uuid())))
+        return first
 
     async def highest(self) -> int:
         """Return an upper bound of all producer ids issued so far. This broker then issues only ids above the bound."""
-        counter, _ = await self._read()
+        counter = self._decode(await self._tree.get(self._path, fresh=True))
         self._next = max(self._next, counter)
         return counter - 1
 
-    async def _read(self) -> tuple[int, int]:
-        node = await self._tree.get(self._path, fresh=True)
-        if node is None:
-            return 0, 0
-        return _COUNTER.decode(node.data, self._path).next if node.data else 0, node.version
+    def _decode(self, node: Record | None) -> int:
+        return _COUNTER.decode(node.data, self._path).next if node and node.data else 0

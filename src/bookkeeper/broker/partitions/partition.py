@@ -303,12 +303,16 @@ class Partition:
         finally:
             self.appender, self._writer_expected = None, False
             self.stable.set_writing(False)
-            if writer is not None:
-                await writer.close(self._shared.turns.closing)
+            if writer is not None:  # a deletion waits for the lock, and has no use for a completed segment
+                await (writer.abort() if self._is_deleted() else writer.close(self._shared.turns.closing))
             if self._waiting:
                 self._writer_wanted.set()
                 self._batches_waiting.set()
             self._changed()
+
+    def _is_deleted(self) -> bool:
+        now = self._shared.cluster.topics.get(self.topic.name)
+        return now is not None and now.id == self.topic.id and now.state is TopicState.DELETING
 
     async def _open_writer(self) -> PartitionWriter:
         async def confirm() -> None:
@@ -526,7 +530,8 @@ class Partitions:
         partition = self.open.get((name, index))
         if partition is None:
             topic = cluster.topics.get(name)
-            if cluster.active and (topic is None or name == OFFSETS_TOPIC or not 0 <= index < topic.partitions):
+            is_listed = topic is not None and topic.state is not TopicState.DELETING and 0 <= index < len(topic.leaders)
+            if cluster.active and (name == OFFSETS_TOPIC or not is_listed):  # another broker may know that it is ready
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             if topic is None or not cluster.leads(topic, index):
                 raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)

@@ -128,10 +128,11 @@ def cover(spans: Iterable[Span], count: int) -> list[Span]:
         left, right = ordered[index - 1][0], ordered[index][0]
         return next((at for at, (a, b) in enumerate(zip(left, right, strict=False)) if a != b), len(left))
 
-    def rank(index: int) -> int:
-        # Separate directories first: a range across them could include unrelated, busy streams.
-        key = ordered[index][0].rstrip(b"/\0")
-        return -key.count(b"/", shared_prefix(index))
+    def rank(index: int) -> tuple[bool, int]:
+        # Separate directories first, from the top down: a range across them could include unrelated, busy streams.
+        shared, keys = shared_prefix(index), (ordered[index - 1][0], ordered[index][0])
+        are_siblings = not any(b"/" in key.rstrip(b"/\0")[shared:] for key in keys)
+        return are_siblings, keys[0].count(b"/", 0, shared)
 
     splits = sorted(sorted(range(1, len(ordered)), key=rank)[: count - 1])
     return [

@@ -29,6 +29,7 @@ from ...errors import MetadataError, ServiceUnavailable, SessionLost
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff
 from ..records.store import CredentialsRefused, RecordStore, RoleRefused, StoreRefused, Table, Transaction
+from ..walking import concurrently
 from .commit import MAX_OPERATIONS, Commit
 from .connection import AccessDenied, Connection, QuotaExceeded
 from .keys import Keys, Span
@@ -44,6 +45,13 @@ BATCH = MAX_OPERATIONS - 4
 
 READS_IN_FLIGHT = 4
 """The most batches of reads in flight. Further reads wait, and share a batch."""
+
+GATHERING_ITERATIONS = 4
+"""How many iterations of the event loop a batch waits for further calls. They take microseconds in an idle process. In
+a busy one they take longer, and save requests, each of which costs far more CPU time than a further call in it."""
+
+LOADS_IN_FLIGHT = 16
+"""The most concurrent requests for one snapshot."""
 
 CONFLICT_ATTEMPTS = 12
 CONFLICT_BACKOFF = Backoff(first=0.005, longest=2.0, jitter=(0.0, 1.0))
@@ -174,6 +182,10 @@ class EtcdStore(RecordStore):
 
     async def _serve(self, queue: _Queue, write: bool) -> None:
         while queue.calls:
+            for _ in range(GATHERING_ITERATIONS):
+                await asyncio.sleep(0)
+            if not queue.calls:  # another task has taken them
+                break
             batch = [queue.calls.popleft() for _ in range(min(BATCH, len(queue.calls)))]
             queue.busy += 1
             try:
@@ -292,10 +304,11 @@ class EtcdStore(RecordStore):
 
     async def _load(self, snapshot: Snapshot) -> None:
         """Load all keys and ranges that the transactions asked for into the snapshot, at one revision."""
-        instance = self.layout.instance_id
         scans = deque((span, keys_only, scan) for (span, keys_only), scan in snapshot.scans.items() if scan.missing)
-        while snapshot.wanted or scans or not snapshot.revision:
-            keys = [instance, *(snapshot.wanted.pop() for _ in range(min(MAX_OPERATIONS - 1, len(snapshot.wanted))))]
+
+        async def load_some() -> None:
+            keys = [snapshot.wanted.pop() for _ in range(min(MAX_OPERATIONS - 1, len(snapshot.wanted)))]
+            keys.insert(0, self.layout.instance_id)
             pages = [scans.popleft() for _ in range(min(MAX_OPERATIONS - len(keys), len(scans)))]
             requests: list[Fields] = [{"key": key} for key in keys]
             requests += [self._page_request(*page) for page in pages]
@@ -310,6 +323,13 @@ class EtcdStore(RecordStore):
                 self._add_page(page[0], page[2], request, response)
                 if page[2].missing:
                     scans.append(page)
+
+        while (left := len(snapshot.wanted) + len(scans)) or not snapshot.revision:
+            if snapshot.revision and left >= MAX_OPERATIONS:  # only the first request can choose the revision
+                count = min(math.ceil(left / (MAX_OPERATIONS - 1)), LOADS_IN_FLIGHT)
+                await concurrently(load_some() for _ in range(count))
+            else:
+                await load_some()
 
     def _page_request(self, span: Span, keys_only: bool, scan: Scan) -> Fields:
         first, end, limit = scan.resume or span[0], span[1], min(scan.missing, self.page_size)

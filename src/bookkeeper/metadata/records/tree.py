@@ -240,9 +240,9 @@ def _counter(tx: Transaction, path: str) -> tuple[int, int]:
     return int(created), int(parent_id)
 
 
-def _count(tx: Transaction, path: str, more: int) -> int:
-    """Add to a record's child counter, and return the previous count."""
-    created, parent_id = _counter(tx, path)
+def _count(tx: Transaction, path: str, more: int, *, is_new: bool = False) -> int:
+    """Add to a record's child counter, and return the previous count. A new record has no counter yet."""
+    created, parent_id = (0, 0) if is_new else _counter(tx, path)
     if not created:
         record = tx.get(Table.TREE, record_key(path))
         parent_id = ROOT_ID if record is None else record.version
@@ -251,13 +251,19 @@ def _count(tx: Transaction, path: str, more: int) -> int:
 
 
 def _keys_read(operations: Sequence[Operation]) -> Iterator[str]:
+    """Yield the keys that `_apply` reads. Nothing can exist below a record that the transaction creates."""
+    new: set[str] = set()
     for operation in operations:
-        yield record_key(operation.path)
+        path, parent = operation.path, parent_of(operation.path)
+        if parent not in new:
+            yield record_key(path)
         if isinstance(operation, Create):
-            yield record_key(parent_of(operation.path))
-            yield counter_key(parent_of(operation.path))
+            new.add(path)
+            if parent not in new:
+                yield from (record_key(parent), counter_key(parent))
         elif isinstance(operation, Delete):
-            yield counter_key(operation.path)
+            new.discard(path)
+            yield counter_key(path)
 
 
 def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
@@ -265,12 +271,15 @@ def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
     tx.prefetch(Table.TREE, _keys_read(operations), emptied)
     written: dict[str, Version] = {}
     created: dict[str, int] = {}
+    new: set[str] = set()
     for operation in operations:
         path, key = operation.path, record_key(operation.path)
         if isinstance(operation, Create):
-            _check_free(tx, path)
+            if path in new or parent_of(path) not in new:
+                _check_free(tx, path)
             written[path] = tx.put(Table.TREE, key, operation.data)
             created[parent_of(path)] = created.get(parent_of(path), 0) + 1
+            new.add(path)
             continue
         record = _expect(tx, operation)
         if isinstance(operation, Write):
@@ -282,8 +291,9 @@ def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
             tx.delete(Table.TREE, counter_key(path))
             written.pop(path, None)
             created.pop(path, None)
+            new.discard(path)
     for parent, count in created.items():
-        _count(tx, parent, count)
+        _count(tx, parent, count, is_new=parent in new)
     return written
 
 

@@ -15,6 +15,9 @@ from urllib.parse import quote_plus, unquote_plus
 
 PREFIX = "member"
 
+BROKER_ROLE = "/broker"
+"""Ends the name under which a broker holds a partition's lock. No other owner can add to a transaction."""
+
 _NUMBER = re.compile(r"-?\d+", re.ASCII)
 _SESSION = re.compile(r"s *(-?\d+)", re.ASCII)
 
@@ -43,6 +46,11 @@ def member_data(client: str, process: int) -> bytes:
 def process_in(data: bytes, client: str) -> int | None:
     match = re.fullmatch(rb" \(process ([0-9]{1,10})\)", data.removeprefix(client.encode()))
     return int(match[1]) if match else None
+
+
+def has_role(name: str, role: str) -> bool:
+    """Return whether a lock node's name has a client id that ends with `role`."""
+    return unquote_plus(name.rpartition("_s")[0]).endswith(role)
 
 
 def sequence_number(name: str) -> int:

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 from ...errors import (
     NamespaceExistsError,
@@ -25,14 +24,19 @@ from ...errors import (
     StreamMetadataError,
 )
 from ...metadata.api import Version, Versioned
-from ...metadata.tree import Create, Delete, Operation, RecordTree, Write, parent_of
+from ...metadata.tree import Create, Delete, Node, Operation, RecordTree, Write, parent_of
 from ...record_format import RecordFormat, Style
 from .naming import is_reserved
+from .paths import SETTINGS
 
 CLUSTER = ".cluster"
 """Below a bound namespace: the instance id of its cluster."""
 
 _FORMAT = RecordFormat(dict[str, Any], "settings", Style.SORTED, StreamMetadataError)
+
+
+Stamped = list[tuple[dict[str, Any], int]]
+"""Settings, each with its write id."""
 
 
 class Bound(NamedTuple):
@@ -92,7 +96,16 @@ async def watch_names(tree: RecordTree, path: str) -> AsyncGenerator[frozenset[s
 
 def settings_path(namespace: str, stream: str | None) -> str:
     """Return the path of a stream's settings, or with None of the namespace's."""
-    return f"{namespace}/.config" if stream is None else f"{namespace}/.config/streams/{quote(stream, safe='')}"
+    return f"{namespace}/.config" if stream is None else SETTINGS.path(namespace, stream)
+
+
+def decode_settings(node: Node | None, path: str) -> dict[str, Any]:
+    """Parse a record of settings. A missing one is empty. Raises `StreamMetadataError`."""
+    return _FORMAT.decode(node.data, path) if node and node.data else {}
+
+
+def encode_settings(settings: Mapping[str, Any]) -> bytes:
+    return _FORMAT.encode(dict(settings))
 
 
 class NamespaceSettings:
@@ -112,11 +125,11 @@ class NamespaceSettings:
         node = await self._tree.get(path, fresh=True)
         return None if node is None or not node.data else Versioned(_FORMAT.decode(node.data, path), node.version)
 
-    async def stamped(self, *streams: str | None) -> list[tuple[dict[str, Any], int]]:
+    async def stamped(self, *streams: str | None) -> Stamped:
         """Read several settings together, each with its write id. Missing ones are empty, with the id 0."""
         paths = [*map(self._path, streams)]
         return [
-            (_FORMAT.decode(node.data, path) if node and node.data else {}, node.write_id if node else 0)
+            (decode_settings(node, path), node.write_id if node else 0)
             for path, node in zip(paths, await self._tree.get_fresh(paths), strict=True)
         ]
 

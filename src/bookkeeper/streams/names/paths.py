@@ -33,7 +33,8 @@ import shlex
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from urllib.parse import quote
+from typing import NamedTuple
+from urllib.parse import quote, unquote
 
 from ...errors import IncorrectParameterError, StreamMetadataError
 from ..formats.segment import NO_TXID
@@ -71,6 +72,32 @@ COMPLETED = "logrecs_"
 _NUMBER = re.compile(rb"-?\d{1,19}", re.ASCII)
 _NUMBERED = re.compile(r"logrecs_(\d+)|logrecs_[^_]*_[^_]*_(\d+)_[^_]*_[^_]*", re.ASCII)
 """A completed segment whose name says its number: today's, and an old form of five parts."""
+
+
+class SideRecord(NamedTuple):
+    """A kind of record that belongs to one stream, but lies outside its root."""
+
+    directory: str
+    """Below the namespace."""
+    by_life: bool
+    """Whether its name ends with the stream's life. It then ends with a rename, and a restore gives it a new name."""
+    has_children: bool = False
+
+    def path(self, namespace: str, stream: str, life: int = 0) -> str:
+        name = quote(stream, safe="")
+        return f"{namespace}/{self.directory}/{f'{name}.{life}' if self.by_life else name}"
+
+    def stream_of(self, name: str) -> str:
+        """Return the stream that a record in `directory` belongs to."""
+        return unquote(name.rpartition(".")[0] if self.by_life else name)
+
+
+SETTINGS = SideRecord(".config/streams", by_life=False)
+TRUNCATION = SideRecord(".retention", by_life=True)
+OFFLOAD_INDEX = SideRecord(".offload", by_life=True, has_children=True)
+
+SIDE_RECORDS = SETTINGS, TRUNCATION, OFFLOAD_INDEX
+"""With `LogPaths.fixed`, all that a stream owns. Deletion, renaming, sweeping, backup and restore follow this list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,11 +188,26 @@ class LogPaths:
 
     def truncation(self, life: int) -> str:
         """Return the path of the node that stores how far the stream is truncated. `life` is the stream's unique id."""
-        return f"{self.namespace}/.retention/{quote(self.name, safe='')}.{life}"
+        return TRUNCATION.path(self.namespace, self.name, life)
 
     def offload(self, life: int) -> str:
         """Return the path of the index of the stream's offloaded segments. `life` is the stream's unique id."""
-        return f"{self.namespace}/.offload/{quote(self.name, safe='')}.{life}"
+        return OFFLOAD_INDEX.path(self.namespace, self.name, life)
+
+    @property
+    def directories(self) -> tuple[str, ...]:
+        """The children of `root` that can have children."""
+        return self.lock, self.read_lock, self.segments, self.aborted, self.compaction, self.subscribers
+
+    @property
+    def fixed(self) -> tuple[str, ...]:
+        """All children that `root` can have."""
+        leaves = self.max_txid, self.version, self.allocation, self.reused, self.topic, self.producers
+        return *leaves, *self.directories
+
+    def side_records(self, life: int) -> tuple[str, ...]:
+        """Return the paths of the stream's records outside `root`, which need not exist."""
+        return tuple(each.path(self.namespace, self.name, life) for each in SIDE_RECORDS)
 
     def segment(self, name: str) -> str:
         return f"{self.segments}/{name}"

@@ -13,6 +13,7 @@ from ..formats.label import Action, Label
 from ..names.namespaces import NamespaceSettings
 from ..operations import Streams
 from ..topics.catalog import CONCURRENT_STREAMS, MAX_PARTITIONS, Topics
+from ..topics.changes import Partition
 from ..topics.errors import TopicLimitError
 from ..topics.topic import DESCRIPTION, OFFSETS_TOPIC, State, Topic, described_topic
 from .baseline import Baseline
@@ -120,7 +121,9 @@ class RestoredTopics:
                 if (seen := described_topic(name, own.stream.settings)) and seen.configs != topic.configs:
                     notes.uncertain.add((path, name))  # a later change has no receipt
             elif newest is not None:
-                await self._topics._prepare_stream(topic, partition)
+                await self._context.transact(
+                    partial(self._topics._changes.prepare, partitions=[Partition(topic, partition)])
+                )
 
         await gather_bounded(follow, range(topic.partitions), CONCURRENT_STREAMS)
 

@@ -6,7 +6,8 @@
 The label is stored before the metadata transaction, and a second entry after it. So an acknowledged change has both,
 and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers,
 unless the newest rotating backup is older. Those of a sink's latest publish stay, so that a restore finds its marker.
-Period 0 lists the ledgers that a restore has found deleted, which thus go as soon as garbage collection resumes.
+Period 0 lists the ledgers of deleted streams. They go with the next expiry, or after a restore once garbage collection
+resumes.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from ...errors import (
 from ...metadata.backup_status import read_backup_summary
 from ...metadata.tree import Create, Delete, RecordTree
 from ...metadata.walking import gather_bounded
+from ...runtime.tasks import overlapped
 from ..formats.label import COMMITTED, Label, LedgerLabel
 from .ledgers import StreamLedgers, marked_with
 
@@ -110,7 +112,7 @@ class Receipts:
 
     async def begin(self, label: Label, pin: Sequence[str] = ()) -> Receipt:
         """Store the first entry of a receipt, which the caller must close. Raises `BKError` and `MetadataError`."""
-        receipt = await self._create(label, pin)
+        receipt = await self.open(label.ledgers, pin)
         try:
             await receipt.add(label)
         except BaseException:
@@ -123,6 +125,10 @@ class Receipts:
         period, _, ledger_id = f"{self._directory}/{name}".rpartition("/")
         await self._delete(period, period, int(ledger_id))
 
+    def expired_path(self, ledger_id: int) -> str:
+        """Return the path of the record that has a ledger deleted by the next expiry. Its data is the creator's id."""
+        return f"{self._directory}/0/{ledger_id}"
+
     async def enlist(self, ledger_id: int, mark: bytes, *, expired: bool) -> None:
         """Have a ledger with this creator's id deleted like a new receipt, or like an expired one."""
         await self._tree.make(period := f"{self._directory}/{0 if expired else await self._period()}")
@@ -133,22 +139,31 @@ class Receipts:
         now = await self._ledgers.clock.bounds()
         return min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS
 
-    async def _quorums(self, label: Label) -> tuple[int, int]:
+    async def _quorums(self, published: Sequence[LedgerLabel]) -> tuple[int, int]:
         """Return the write and ack quorum of the safest published ledger, or else the policy's, within the cluster."""
-        if label.ledgers:
-            safest = max(label.ledgers, key=lambda each: (each.ack_quorum, each.write_quorum))
+        if published:
+            safest = max(published, key=lambda each: (each.ack_quorum, each.write_quorum))
             return safest.write_quorum, safest.ack_quorum
         context, wanted = self._client.context, self._ledgers.replication
-        bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
+        if (bookies := len(context.placement.writable)) < wanted.write_quorum:
+            bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
         return min(wanted.write_quorum, bookies), min(wanted.ack_quorum, bookies)
 
-    async def _create(self, label: Label, pin: Sequence[str]) -> Receipt:
-        ledgers = self._ledgers.for_receipts(RECEIPT_KEY, *await self._quorums(label))
-        period = await self._period()
+    async def open(
+        self, published: Sequence[LedgerLabel] = (), pin: Sequence[str] = (), reserved: int | None = None
+    ) -> Receipt:
+        """Create an empty receipt, which the caller must close. Raises `BKError` and `MetadataError`.
+
+        - `reserved`: an unused ledger id, which saves the request for one.
+        """
+        period, text = await self._period(), "\n".join([self._ledgers.mark, *pin])
         while True:  # ends at the first id that no client has chosen for itself
-            ledger_id = await self._ledgers.reserve_id()
+            ledger_id, reserved = await self._ledgers.reserve_id() if reserved is None else reserved, None
             with suppress(RecordExists, LedgerExistError):
-                await self._register(f"{self._directory}/{period}", ledger_id, "\n".join([self._ledgers.mark, *pin]))
+                registering = self._register(f"{self._directory}/{period}", ledger_id, text)
+                ledgers = self._ledgers.for_receipts(
+                    RECEIPT_KEY, *await overlapped(registering, self._quorums(published))
+                )
                 return Receipt(self._ledgers, await ledgers.create_marked(ledger_id), f"{period}/{ledger_id}")
 
     async def _register(self, period: str, ledger_id: int, text: str) -> None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, ClassVar, TypeVar
 
-from ...metadata.tree import Check
 from ..formats.label import Action, Decision
 from .lists import SharedList
 
@@ -18,7 +17,7 @@ class AccessList(SharedList[T]):
 
     action: ClassVar[Action]
 
-    async def update(self, change: Callable[[T], Awaitable[T]], guard: Sequence[Check] = ()) -> T:
+    async def update(self, change: Callable[[T], Awaitable[T]]) -> T:
         touched: set[Any] = set()
 
         async def describe(planned: T | None = None) -> Decision:
@@ -37,4 +36,4 @@ class AccessList(SharedList[T]):
             return new
 
         async with AsyncExitStack() as receipt:
-            return await super().update(recorded, guard)
+            return await super().update(recorded)

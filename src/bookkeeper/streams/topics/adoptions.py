@@ -4,17 +4,37 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
-from ...errors import BookKeeperError
+from ...errors import BookKeeperError, StreamError, StreamMetadataError
 from ...metadata.walking import gather_bounded
+from ...runtime.tasks import both
 from ..context import NamespaceContext
-from ..formats.label import Kind, Label
-from .receipts import describe_stream
+from ..formats.label import Kind, Label, StreamLabel
+from ..names.namespaces import NamespaceSettings, Stamped
+from ..settings import label_of
+from ..stream import Stream
 
 log = logging.getLogger(__name__)
 
 STREAMS_PER_RECEIPT = 64
+
+
+async def describe_stream(context: NamespaceContext, name: str) -> StreamLabel | None:
+    """Like `Stream.describe`, in one read if it has no segment. Return None for a stream that is deleted or damaged."""
+
+    async def read_settings() -> Stamped | None:
+        with suppress(StreamMetadataError):
+            return await NamespaceSettings(context.tree, context.path).stamped(None, name)
+        return None
+
+    with suppress(StreamError):
+        stream, stamped = await both(Stream.load(context, name), read_settings())
+        if stamped is None or stream.records.max_segment.value:
+            return await stream.describe()
+        return label_of(stream.records, stamped)
+    return None
 
 
 async def store_adoptions(context: NamespaceContext, names: Sequence[str]) -> None:

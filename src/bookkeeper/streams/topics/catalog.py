@@ -1,10 +1,7 @@
 """Creates, changes and deletes topics, and registers (*adopts*) existing streams as topics (spec broker §2).
 
-One stored list, updated by compare-and-set, has all topics. An operation notes its planned change there, changes
-the streams, and then marks the topic ready. Any process may complete an interrupted operation with `finish`.
-
-A process can pause between any two steps, so its plan may be out of date. It therefore rereads the topic list after
-locking a stream that it will delete, and after reading the version of a stream policy that it will update.
+One stored list has all topics. An operation validates its request and records it there. `changes` or `deletions` then
+carries it out in the streams, which any process may do for an interrupted operation too.
 """
 
 from __future__ import annotations
@@ -16,48 +13,43 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import compress, count, takewhile
+from itertools import count, takewhile
 
-from ...errors import NoSuchRecord, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
-from ...metadata.format_level import UPGRADE_COMMAND
-from ...metadata.tree import Check, Operation
+from ...errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflictError, Unsupported
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Operation
 from ...metadata.walking import gather_bounded
-from ..formats.keyed import Codec
-from ..names.namespaces import NamespaceSettings
+from ..names.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
 from ..operations import Streams
-from ..reading.starts import EARLIEST
-from ..retention.choice import RetentionMode, RetentionPolicy
-from ..retention.policies import StreamPolicy, decode_policy, encode_policy
-from ..rows.schema import SCHEMA
-from ..stream import Stream
+from ..retention.policies import StreamPolicy
 from .adoptions import store_adoptions
+from .changes import TopicChanges, stream_in_use
 from .configs import (
     LAGS,
     LEVELS,
     check_lags,
     checked_configs,
     compaction_policy,
-    configured_settings,
     effective_policy,
     for_level,
     merged_configs,
     with_compaction,
 )
+from .deletions import LOCK_SECONDS as LOCK_SECONDS
+from .deletions import TopicDeletions
 from .errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
     OldBrokerError,
     TopicExistsError,
-    TopicLimitError,
     TopicNotFoundError,
 )
 from .growth import Growths
-from .lists import Contents, LargeTable
+from .lists import LargeTable
 from .members import exclude_old_brokers, lowest_level
-from .receipts import TopicReceipts
 from .tables import FACTORS, Rows
+from .topic import DIRECTORY as DIRECTORY
 from .topic import (
-    DESCRIPTION,
     NO_LEADER,
     OFFSETS_TOPIC,
     Configs,
@@ -66,34 +58,24 @@ from .topic import (
     Topic,
     adopted_id,
     check_topic_name,
-    describe_topic,
     is_topic_name,
     same_but_for_leaders,
-    with_leaders_of,
+    when_ready,
 )
-from .topic import DIRECTORY as DIRECTORY
+from .topic_list import MAX_PARTITIONS as MAX_PARTITIONS
 from .topic_list import TopicList
 
 log = logging.getLogger(__name__)
 
 ONLY_PARTITION_0 = "topic %s has several partitions, and readers of the stream of that name see only partition 0"
 
-MAX_PARTITIONS = 20_000
-MAX_RECORD_BYTES = 700_000
-"""The stored size of all topics, which one transaction can then write. The rest of ZooKeeper's 1 MB is for node ids."""
-
 MAX_REPLICAS = 16
 
 GROWTH_LEVEL = 2
 """The feature level of brokers that can serve an adopted stream with added partitions."""
 
-MAX_ATTEMPTS = 100
 CONCURRENT_STREAMS = 32
 NAMES_PER_ITERATION = 256
-LOCK_SECONDS = 15.0
-
-OFFSETS_RETENTION = RetentionPolicy(RetentionMode.EXPLICIT, max_age=7 * 86400.0)
-"""Segments that a snapshot has replaced are kept for a week, because metadata backups still refer to them."""
 
 Change = Callable[[Mapping[str, Topic]], Mapping[str, Topic | None]]
 """Given all topics, returns those to replace, add or, with None, remove."""
@@ -115,8 +97,8 @@ class Topics:
         self._context = namespace.context
         self._tree = namespace.context.tree
         self._runtime = namespace.context.runtime
-        self._receipts = TopicReceipts(namespace.context, self._check_intent)
-        self._updating = asyncio.Lock()
+        self._changes = TopicChanges(namespace, self.topic_list)
+        self._deletions = TopicDeletions(namespace, self.topic_list, self._changes)
 
     # --- reading ---
 
@@ -146,8 +128,9 @@ class Topics:
 
     async def policy(self, topic: Topic, partition: int) -> StreamPolicy:
         """Return the policy that a broker applies to a partition."""
-        own = await self._context.settings(topic.stream(partition)).own()
-        return effective_policy(topic, own, await self._context.defaults.own())
+        settings = NamespaceSettings(self._tree, self._context.path)
+        (own, _), (defaults, _) = await settings.stamped(topic.stream(partition), None)
+        return effective_policy(topic, own, defaults)
 
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
@@ -193,36 +176,18 @@ class Topics:
 
         Raises what `change` raises, `TopicLimitError` and `StreamConflictError`.
         """
-        return await self._update(change, dry_run, {}, along)
 
-    async def _update(
-        self, change: Change, dry_run: bool, factors: Rows, along: Along | None = None
-    ) -> Mapping[str, Topic]:
-        """Change the topic list by compare-and-set, and return it. The replication factors in `factors` are stored
-        first, so that a new topic is never visible without its factor."""
-        async with self._updating:
-            for _ in range(MAX_ATTEMPTS):
-                node, stored = await self.topic_list.load()
-                old = stored.value
-                new = {name: topic for name, topic in {**old, **change(old)}.items() if topic is not None}
-                if new == old:
-                    return old
-                _check_limits(old, contents := await self.topic_list.encoded(stored, new))
-                if dry_run:
-                    return new
-                if node is None:
-                    await self._tree.make(self.path)
-                    continue
-                guard = [*await along(old, new)] if along else []
-                if factors:
-                    await self._store_factors(factors)
-                    table, declared = await self.factors.load()
-                    if table is None or not factors.items() <= declared.value.items():
-                        continue  # another process pruned them, because their topic is not listed yet
-                    guard.append(Check(self.factors.path, table.version))
-                if await self.topic_list.store(node, stored, contents, guard):
-                    return new
-        raise StreamConflictError("the topic list has too many concurrent changes; try again")
+        async def update(tx: TreeTransaction) -> Mapping[str, Topic]:
+            await tx.hold(self.topic_list.updating)
+            old = await self.topic_list.read_in(tx)
+            new = await self.topic_list.change_in(tx, old, change(old.value))
+            if dry_run:
+                tx.discard()
+            elif along is not None and new is not old.value:
+                tx.include(*await along(old.value, new))
+            return new
+
+        return await transact(self._tree, update)
 
     async def adopt(self, names: Sequence[str], limit: int = MAX_PARTITIONS) -> None:
         """Register existing streams with these names as Kafka topics, and unregister those whose stream is gone.
@@ -273,39 +238,87 @@ class Topics:
         Raises `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicExistsError`,
         `TopicLimitError`.
         """
-        check_topic_name(name)
-        check_lags(configs := checked_configs(configs or {}))
-        if LEVELS.keys() & configs.keys():
-            configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
-        topic = self._new(name, partitions, configs)
-        factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
-        _, listed = await self.topic_list.load()
-        stale, found = await self._survey(stored := listed.value, [name])
-        if found:
-            raise TopicExistsError(f"topic {name} already exists as a stream")
-
-        def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
-            if _has_id(topics, topic):  # an earlier attempt succeeded, and its response was lost
-                return {}
-            if name in topics and not (stale and _has_id(topics, stale[name])):
-                deleting = topics[name].state is State.DELETING
-                raise TopicExistsError(f"topic {name} {'is still being deleted' if deleting else 'already exists'}")
-            return {name: topic}
-
-        _check_limits(stored, await self.topic_list.encoded(listed, {**stored, **change(stored)}))
-        await self._check_unused(topic)
-        if topic.requests_compaction and not dry_run:
-            topic = replace(topic, compaction_enabled=await self._prepare_compaction(name))
-        return await self._run(name, change, dry_run, factors)
+        topic = await self._planned(name, partitions, configs)
+        factors = {} if replication_factor is None else {topic.id: checked_factor(replication_factor)}
+        if isinstance(result := (await self._create([topic], factors, dry_run))[name], BookKeeperError):
+            raise result
+        return result
 
     async def create_offsets_topic(self, partitions: int) -> None:
         """Create the internal topic of the consumer groups unless it exists."""
         topic = self._new(OFFSETS_TOPIC, partitions, {})
-        await self._run(OFFSETS_TOPIC, lambda topics: {} if OFFSETS_TOPIC in topics else {OFFSETS_TOPIC: topic}, False)
+        await self._change(OFFSETS_TOPIC, lambda topics: {OFFSETS_TOPIC: topics.get(OFFSETS_TOPIC, topic)}, False)
+
+    async def _planned(self, name: str, partitions: int, configs: Configs | None) -> Topic:
+        """Validate a new topic, without regard to the existing ones."""
+        check_topic_name(name)
+        check_lags(configs := checked_configs(configs or {}))
+        if LEVELS.keys() & configs.keys():
+            configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
+        return self._new(name, partitions, configs)
 
     def _new(self, name: str, partitions: int, configs: Configs) -> Topic:
         topic_id = self._runtime.uuid().replace("-", "")
         return Topic(name, topic_id, 0, _unassigned(partitions), configs, state=State.CHANGING)
+
+    async def _create(
+        self, topics: Sequence[Topic], factors: Rows, dry_run: bool
+    ) -> dict[str, Topic | BookKeeperError]:
+        """Create topics together. Return each one, or the error if its name is taken. Raises any other error."""
+        names, results = [topic.name for topic in topics], dict[str, Topic | BookKeeperError]()
+
+        async def intend(tx: TreeTransaction) -> builtins.list[Topic]:
+            await tx.hold(self.topic_list.updating)
+            lists = *self.topic_list.paths_for(names), *(self.factors.paths_for(factors) if factors else ())
+            await tx.prefetch([*lists, *self._changes.paths_for(topics), *self._paths_for_leaders()])
+            stored = await self.topic_list.read_in(tx)
+            refused = await self._refusals(tx, stored.value, topics)
+            new = {each.name: each for each in topics if each.name not in refused and not _has_id(stored.value, each)}
+            if not dry_run:
+                new = await self._with_leaders(tx, stored.value, await self._with_compaction(new))
+            listed = await self.topic_list.change_in(tx, stored, new)
+            if new and factors:
+                await self._store_factors(tx, listed, factors)
+            own = [listed[name] for name in names if name not in refused]
+            results.update({each.name: when_ready(each) for each in own} | refused)
+            if dry_run:
+                tx.discard()
+            return [] if dry_run else [each for each in own if each.state is State.CHANGING]
+
+        await self._changes.carry_out(names, intend)
+        return results
+
+    async def _refusals(
+        self, tx: TreeTransaction, stored: Mapping[str, Topic], topics: Sequence[Topic]
+    ) -> dict[str, TopicExistsError]:
+        """Return an error for each new topic whose name is taken. An earlier attempt may have listed the topic."""
+        new, refused = [topic for topic in topics if not _has_id(stored, topic)], {}
+        names = [each.name for each in new if each.name in stored or await tx.peek(f"{self._context.path}/{each.name}")]
+        stale, found = await self._survey(stored, names)
+        for topic in new:
+            if (name := topic.name) in found:
+                refused[name] = TopicExistsError(f"topic {name} already exists as a stream")
+            elif name in stored and name not in stale:
+                problem = "is still being deleted" if stored[name].state is State.DELETING else "already exists"
+                refused[name] = TopicExistsError(f"topic {name} {problem}")
+            elif stream := await self._changes.used_stream(tx, topic, is_listed=False):
+                refused[name] = stream_in_use(topic, stream)
+        return refused
+
+    async def _with_compaction(self, new: dict[str, Topic]) -> dict[str, Topic]:
+        if names := [name for name, topic in new.items() if topic.requests_compaction]:
+            enabled = await self._prepare_compaction(", ".join(names))
+            return new | {name: replace(new[name], compaction_enabled=enabled) for name in names}
+        return new
+
+    async def _with_leaders(
+        self, _tx: TreeTransaction, _stored: Mapping[str, Topic], new: dict[str, Topic], /
+    ) -> dict[str, Topic]:
+        """Let a broker choose the leaders of new topics. Otherwise the controller does, in a transaction of its own."""
+        return new
+
+    def _paths_for_leaders(self) -> Sequence[str]:
+        return ()
 
     async def add_partitions(self, name: str, total: int, *, dry_run: bool = False) -> Topic:
         """Raise the number of partitions to `total`. Keys then map to other partitions than before.
@@ -325,8 +338,16 @@ class Topics:
             leaders = topic.leaders + _unassigned(total)[len(topic.leaders) :]
             return {name: replace(topic, leaders=leaders, state=State.CHANGING)}
 
+        async def check(tx: TreeTransaction) -> Topic:
+            stored = await self.topic_list.read_in(tx)
+            planned = (await self.topic_list.change_in(tx, stored, change(stored.value)))[name]
+            if stream := await self._changes.used_stream(tx, planned, is_listed=False):
+                raise stream_in_use(planned, stream)
+            tx.discard()
+            return planned
+
         await self.adopt([name])
-        await self._check_unused(planned := (await self.update(change, dry_run=True))[name])
+        planned = await transact(self._tree, check)
         if planned.grown:
             try:
                 await exclude_old_brokers(self._namespace, "adding partitions", GROWTH_LEVEL, dry_run=dry_run)
@@ -336,24 +357,25 @@ class Topics:
                 log.warning(ONLY_PARTITION_0, name)
         if not dry_run:
             await self.growths.record(planned)
-        return await self._run(name, change, dry_run)
+        return await self._change(name, change, dry_run)
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
         """Set the replication factor that brokers report to Kafka clients for a topic. This does not change the quorums
         of its ledgers. Raises `InvalidTopicConfigError`."""
-        await self._store_factors({topic.id: _checked_factor(factor)})
+        await self._declare_factors({topic.id: checked_factor(factor)})
 
-    async def _store_factors(self, declared: Rows) -> None:
-        """Store replication factors by topic id, and remove those of topics that are not in the topic list."""
-        guard: builtins.list[Check] = []
+    async def _declare_factors(self, declared: Rows) -> None:
+        async def declare(tx: TreeTransaction) -> None:
+            await self._store_factors(tx, (await self.topic_list.read_in(tx)).value, declared)
 
-        async def change(factors: Rows) -> Rows:
-            node, stored = await self.topic_list.load()
-            ids = {each.id for each in stored.value.values()}
-            guard[:] = [Check(self.path, node.version)] if node is not None and factors.keys() - ids else []
-            return {**{key: value for key, value in factors.items() if key in ids}, **declared}
+        await transact(self._tree, declare)
 
-        await self.factors.update(change, guard)
+    async def _store_factors(self, tx: TreeTransaction, topics: Mapping[str, Topic], declared: Rows) -> None:
+        """Store replication factors by topic id, and remove those of topics that are not listed."""
+        ids, old = {each.id for each in topics.values()}, await self.factors.read_in(tx)
+        await self.factors.write_in(
+            tx, old, {key: each for key, each in {**old.value, **declared}.items() if key in ids}
+        )
 
     async def configure(self, name: str, changes: Callable[[Configs], Configs], *, dry_run: bool = False) -> Topic:
         """Change a topic's configurations, and return the updated topic.
@@ -387,7 +409,7 @@ class Topics:
                 log.warning("topic %s will not be compacted: %s", name, error)
         if may_compact and not dry_run:
             may_compact = planned.compacts and await self._prepare_compaction(name)
-        return await self._run(name, change, dry_run)
+        return await self._change(name, change, dry_run)
 
     async def _check_compactable(self, topic: Topic) -> None:
         """Raise `InvalidTopicConfigError` if a partition cannot store keys, or has offloaded segments."""
@@ -447,150 +469,62 @@ class Topics:
         uses a stream. A running broker, or another call, finishes the deletion.
         """
         check_topic_name(name)
-        await self._context.gate.enter()
-        await self.adopt([name])
-        if (topic := (await self.stored()).get(name)) is None or topic_id not in (None, topic.id):
+        if name not in (found := await self._begin_deletions({name: topic_id})):
             raise TopicNotFoundError(f"there is no topic {name}")
-        with suppress(TopicExistsError):
-            await self._withdraw_if_used(topic)
-        await self.update(
-            lambda topics: (
-                {name: replace(topics[name], partitions=0, state=State.DELETING)} if _has_id(topics, topic) else {}
-            )
-        )
-        await self.finish(name)
+        await self._finish_deletion(found[name])
 
-    async def _run(self, name: str, change: Change, dry_run: bool, factors: Rows | None = None) -> Topic:
-        if name != OFFSETS_TOPIC:
-            await self._context.gate.enter()  # or rolling forward would replace this change
-        topic = (await self._update(change, dry_run, factors or {}))[name]
-        if not dry_run:
-            await self.finish(name)
-        return replace(topic, partitions=len(topic.leaders), state=State.READY)
+    async def _begin_deletions(self, wanted: Mapping[str, str | None]) -> dict[str, Topic | None]:
+        """Like `TopicDeletions.begin`, also for streams that are not yet adopted."""
+        found = await self._context.transact(partial(self._deletions.begin, wanted, adopted_too=False))
+        if others := {name: topic_id for name, topic_id in wanted.items() if name not in found}:
+            await self.adopt([*others])
+            found |= await self._context.transact(partial(self._deletions.begin, others, adopted_too=True))
+        return found
 
-    # --- changing the streams ---
+    async def _finish_deletion(self, topic: Topic | None) -> None:
+        errors: builtins.list[BookKeeperError | None] = []
+        await self._deletions.finish([topic] if topic else [], lambda _, error: errors.append(error))
+        for error in filter(None, errors):
+            raise error
+
+    async def _change(self, name: str, change: Change, dry_run: bool) -> Topic:
+        """Apply a change that leaves a topic `changing`, carry that out, and return the topic."""
+
+        async def intend(tx: TreeTransaction) -> builtins.list[Topic]:
+            await tx.hold(self.topic_list.updating)
+            stored = await self.topic_list.read_in(tx)
+            changed[:] = [(await self.topic_list.change_in(tx, stored, change(stored.value)))[name]]
+            if dry_run:
+                tx.discard()
+            return [] if dry_run else [each for each in changed if each.state is State.CHANGING]
+
+        changed: builtins.list[Topic] = []
+        await self._changes.carry_out([name], intend)
+        return when_ready(changed[0])
 
     async def finish(self, name: str) -> None:
         """Complete a topic's pending change by creating, updating or deleting the streams of its partitions. Raises
         `StreamConflictError`, and the same errors as `create` and `delete`."""
-        if name != OFFSETS_TOPIC:
-            await self._context.gate.follow()
-        for _ in range(MAX_ATTEMPTS):
-            topic = (await self.stored()).get(name)
-            if topic is None or topic.state is State.READY:
-                return
-            await self._withdraw_if_used(topic)
-            with suppress(StreamConflictError):
-                await self.update(partial(_finished, topic, await self._apply(topic)))
-        raise StreamConflictError(f"topic {name} has too many concurrent changes; try again")
-
-    async def _apply(self, topic: Topic) -> Topic | None:
-        """Carry out a pending change in a topic's streams, and return the topic as it is then."""
-        partitions = range(len(topic.leaders))
-        if topic.state is State.DELETING:
-            await self._receipts.deleting(topic)
-            await gather_bounded(partial(self._delete_stream, topic), partitions, CONCURRENT_STREAMS)
-            return None
-        await gather_bounded(partial(self._prepare_stream, topic), partitions, CONCURRENT_STREAMS)
-        await self._receipts.changed(topic)
-        return replace(topic, partitions=len(partitions), state=State.READY)
-
-    async def _check_unused(self, topic: Topic) -> None:
-        """Raise `TopicExistsError` if the stream that a new partition would use already has records."""
-        streams = [topic.stream(index) for index in range(topic.partitions, len(topic.leaders))]
-
-        async def used(stream: str) -> bool:
-            listing = await self._tree.children(self._context.logs.paths(stream).segments, fresh=True)
-            return bool(listing and listing.names)
-
-        for stream in compress(streams, await gather_bounded(used, streams, CONCURRENT_STREAMS)):
-            raise TopicExistsError(
-                f"topic {topic.name} cannot use stream {stream}, which already has records: rename or delete the stream"
-            )
-
-    async def _withdraw_if_used(self, topic: Topic) -> None:
-        """Cancel the creation of partitions and raise `TopicExistsError` if a new partition's stream has records."""
-        try:
-            if topic.state is State.CHANGING and topic.name != OFFSETS_TOPIC:
-                await self._check_unused(topic)
-        except TopicExistsError:
-            before = replace(topic, leaders=topic.leaders[: topic.partitions]) if topic.partitions else None
-            after = (await self.update(partial(_finished, topic, before))).get(topic.name)
-            if after is None or len(after.leaders) < len(topic.leaders):  # else another process had finished it
-                raise
-
-    async def _check_intent(self, topic: Topic) -> None:
-        if not same_but_for_leaders((await self.stored()).get(topic.name), topic):
-            raise StreamConflictError(f"topic {topic.name} was changed concurrently")
-
-    async def _prepare_stream(self, topic: Topic, partition: int) -> None:
-        context, stream, keyed = self._context, topic.stream(partition), False
-        records = NamespaceSettings(context.tree, context.path)
-        if partition >= topic.partitions:
-            await self._check_intent(topic)
-            context.check_writable()
-            keyed = not (await context.logs.create(stream, exist_ok=True)).max_segment.value
-        try:
-            guard = await context.settings(stream).guard()
-        except StreamNotFoundError:
-            await self._check_intent(topic)
-            return  # it was deleted natively, which must not block the other partitions
-        found, default = await records.for_update(stream), await context.defaults.own_policy()
-        first = await records.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
-        own = found.value
-        if first is not None and topic.grown:  # its policy was set on the stream, so no configuration records it
-            own = encode_policy(decode_policy(first.value, topic.name), own)
-        settings = configured_settings(topic, own, (first or found).value, default)
-        if first is not None and SCHEMA in first.value:
-            settings[SCHEMA] = first.value[SCHEMA]
-        settings[DESCRIPTION] = describe_topic(topic)
-        policy = decode_policy(settings, stream)
-        if topic.name == OFFSETS_TOPIC:
-            policy = replace(policy, retention=OFFSETS_RETENTION, codec=Codec.RAW)
-        elif keyed:
-            policy = replace(policy, codec=Codec.KV1)
-        await self._check_intent(topic)
-        await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
-        if first is not None:
-            await self._inherit_subscribers(topic, stream)
-
-    async def _inherit_subscribers(self, topic: Topic, stream: str) -> None:
-        """Give a new partition the subscribers that both the first and the last partition have. Such a subscriber is
-        taken to read the whole topic, so retention and compaction must wait for it here too."""
-        with suppress(StreamNotFoundError):
-            first, last = [
-                await self._namespace.subscriptions(topic.stream(n)).list() for n in (0, topic.partitions - 1)
-            ]
-            subscriptions = self._namespace.subscriptions(stream)
-            for subscriber in sorted(first.keys() & last.keys()):
-                await subscriptions._store(subscriber, EARLIEST, forward_only=True)
+        await self._changes.finish([name])
+        if (topic := (await self.stored()).get(name)) is not None and topic.state is State.DELETING:
+            await self._finish_deletion(topic)
 
     async def store_compaction(self, topic: Topic, partition: int) -> None:
         """Store a topic's compaction policy in a partition's stream. The two can differ after a change made through the
         stream API or by release 0.2.0."""
-        stream, records = topic.stream(partition), NamespaceSettings(self._tree, self._context.path)
-        own = await self._context.settings(stream).own()
-        if with_compaction(topic, own) != own:
-            guard, found = await self._context.settings(stream).guard(), await records.for_update(stream)
-            await self._check_intent(topic)
-            await records.put(with_compaction(topic, found.value), stream=stream, expected=found.version, guard=guard)
+        paths = self._context.logs.paths(topic.stream(partition))
 
-    async def _delete_stream(self, topic: Topic, partition: int) -> None:
-        with suppress(StreamNotFoundError, NoSuchRecord):
-            stream = await Stream.load(self._context, topic.stream(partition))
-            lock = await stream.lock(LOCK_SECONDS)
-            try:
-                await self._check_intent(topic)
-                if topic.adopted and not partition:
-                    marker = await self._tree.get(stream.paths.topic, fresh=True)
-                    if marker is None or adopted_id(topic.name, marker.data) != topic.id:
-                        return  # another stream has taken the name
-                await stream.delete(lock)
-            finally:
-                await lock.release()
+        async def store(tx: TreeTransaction) -> None:
+            own = decode_settings(await tx.get(path := settings_path(paths.namespace, paths.name)), path)
+            if (wanted := with_compaction(topic, own)) != own and await tx.get(paths.version) is not None:
+                if not same_but_for_leaders((await self.topic_list.read_in(tx)).value.get(topic.name), topic):
+                    raise StreamConflictError(f"topic {topic.name} was changed concurrently")
+                tx.put(path, encode_settings(wanted))
+
+        await transact(self._tree, store)
 
 
-def _checked_factor(factor: int) -> int:
+def checked_factor(factor: int) -> int:
     if not 1 <= factor <= MAX_REPLICAS:
         raise InvalidTopicConfigError(f"the replication factor {factor} is invalid: expected 1 to {MAX_REPLICAS}")
     return factor
@@ -610,26 +544,3 @@ def _existing(topics: Mapping[str, Topic], name: str) -> Topic:
 
 def _has_id(topics: Mapping[str, Topic], topic: Topic) -> bool:
     return topic.name in topics and topics[topic.name].id == topic.id
-
-
-def _finished(topic: Topic, result: Topic | None, topics: Mapping[str, Topic]) -> dict[str, Topic | None]:
-    if not same_but_for_leaders(topics.get(topic.name), topic):
-        return {}
-    return {topic.name: result and with_leaders_of(result, topics[topic.name])}
-
-
-def _check_limits(old: Mapping[str, Topic], contents: Contents[Mapping[str, Topic]]) -> None:
-    """Raise `TopicLimitError` if added topics, partitions or configurations make the stored topic list too large."""
-    new = contents.value
-    grown = (
-        name not in old or len(topic.leaders) > len(old[name].leaders) or topic.configs != old[name].configs
-        for name, topic in new.items()
-        if name != OFFSETS_TOPIC
-    )
-    if not any(grown):
-        return
-    if (total := sum(len(topic.leaders) for topic in new.values())) > MAX_PARTITIONS:
-        raise TopicLimitError(f"a namespace holds at most {MAX_PARTITIONS} partitions, not {total}; delete topics")
-    if contents.size > MAX_RECORD_BYTES:
-        remedy = "delete topics" if contents.split else f"delete topics, or run `{UPGRADE_COMMAND}`"
-        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; {remedy}")

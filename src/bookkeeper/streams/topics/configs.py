@@ -237,6 +237,11 @@ def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPo
     return replace(policy, retention=retention)
 
 
+def new_policy(topic: Topic, default: Settings) -> StreamPolicy:
+    """Return the stream policy of a new topic's partitions, given the namespace's settings."""
+    return effective_policy(topic, configured_settings(topic, {}, {}, decode_policy(default, "the namespace")), default)
+
+
 def default_configs(effective: StreamPolicy) -> dict[str, str]:
     """Return the default values of Kafka's topic configs, taking retention and segment limits from a stream policy."""
     values = {name: setting.default for name, setting in SETTINGS.items() if setting.portable}

@@ -9,11 +9,10 @@ import asyncio
 import hashlib
 import hmac
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from ...errors import InvalidArgumentError, StreamMetadataError
-from ...metadata.tree import Check
 from ...record_format import RecordFormat, Style
 from ..formats.label import Action
 from ..operations import Streams
@@ -100,7 +99,7 @@ class Credentials(AccessList[ByUser]):
         super().__init__(namespace, "credentials", {})
         self._updating = asyncio.Lock()
 
-    async def update(self, change: Callable[[ByUser], Awaitable[ByUser]], guard: Sequence[Check] = ()) -> ByUser:
+    async def update(self, change: Callable[[ByUser], Awaitable[ByUser]]) -> ByUser:
         """Replace the credentials with the result of `change`, which may be called several times.
 
         Raises `TopicLimitError` and `StreamConflictError`.
@@ -114,7 +113,7 @@ class Credentials(AccessList[ByUser]):
             return new
 
         async with self._updating:
-            stored = await super().update(compared, guard)
+            stored = await super().update(compared)
         if has_new:  # receipts hold no secrets, so only a backup can restore it
             await self._namespace.context.decisions.request_backup()
         return stored

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
+from ...errors import StreamMetadataError
 from ...metadata.format_level import LISTS_IN_PARTS, read_format_level
-from ...metadata.tree import Check, Create, Delete, Node, Operation, Write
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Node, Write
 from ...record_format import RecordFormat, Style
 from ..operations import Streams
 from .members import FORMATS_LEVEL, old_brokers
 from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
-from .tables import MAX_ATTEMPTS, Rows, decode_table, encode_table
+from .tables import Rows, decode_table, encode_table
 from .topic import DIRECTORY
 
 T = TypeVar("T")
@@ -76,6 +78,8 @@ class SharedList(ABC, Generic[T]):
         self._namespace = namespace
         self._tree = namespace.context.tree
         self._empty = self._cached = Contents(empty)
+        self.last_read: tuple[Node | None, Contents[T]] = None, self._empty
+        """What `load` returned last, or would have."""
 
     # --- the encoding ---
 
@@ -113,17 +117,40 @@ class SharedList(ABC, Generic[T]):
         """Whether the list was in parts when it was last read."""
         return self._cached.split
 
+    @property
+    def cached(self) -> T:
+        """The value that was last read or written."""
+        return self._cached.value
+
+    async def watch(self) -> AsyncGenerator[T, None]:
+        """Yield the value, now and after each change."""
+        async with aclosing(self._tree.watch(self.path)) as nodes:
+            async for node in nodes:
+                yield (await self._load(node))[1].value
+
     async def read(self) -> T:
         """Return the current value. It is the same object while the list is unchanged."""
         return (await self.load())[1].value
 
     async def load(self) -> tuple[Node | None, Contents[T]]:
         """Return the list's record, whose version changes with any row, and its contents."""
-        node = await self._tree.get(self.path, fresh=True)
+        return await self._load(await self._tree.get(self.path, fresh=True))
+
+    async def read_in(self, tx: TreeTransaction) -> Contents[T]:
+        """Return the contents, and make the transaction depend on them."""
+        return (await self._load(await tx.get(self.path)))[1]
+
+    async def _load(self, node: Node | None) -> tuple[Node | None, Contents[T]]:
         if node is None or node.data != self._cached.data:
             node, parts = await read_parts(self._tree, self.path, node, self._cached.parts)
             self._cached = self._decoded(node.data if node else b"", parts)
-        return node, self._cached
+        self.last_read = node, self._cached
+        return self.last_read
+
+    def paths_for(self, keys: Iterable[object]) -> list[str]:
+        """Return the records that a transaction will read to add rows with these keys, for it to prefetch."""
+        directory, buckets = parts_directory(self.path), sorted({*map(bucket_of, keys)} - self._cached.buckets.keys())
+        return [self.path, directory, *(f"{directory}/{name}" for each in buckets for name in self._part_names(each))]
 
     def _decoded(self, data: bytes, parts: Parts) -> Contents[T]:
         if not is_head(data):
@@ -144,40 +171,47 @@ class SharedList(ABC, Generic[T]):
 
     # --- writing ---
 
-    async def update(self, change: Callable[[T], Awaitable[T]], guard: Sequence[Check] = ()) -> T:
-        """Replace the value with `change(value)` by compare-and-set, and return it.
+    async def update(self, change: Callable[[T], Awaitable[T]]) -> T:
+        """Replace the value with `change(value)`, which may be called several times, and return it."""
 
-        - `guard`: extra checks for the same metadata transaction. `change` may update this list on each retry.
-        """
-        for _ in range(MAX_ATTEMPTS):
-            node, old = await self.load()
-            if (value := await change(old.value)) == old.value:
-                return old.value
-            self._check_size(value)
-            if await self.store(node, old, await self.encoded(old, value), guard):
-                return value
-        raise self._contended()
+        async def update(tx: TreeTransaction) -> T:
+            old = await self.read_in(tx)
+            return await self.write_in(tx, old, await change(old.value))
+
+        return await transact(self._tree, update)
+
+    async def write_in(self, tx: TreeTransaction, old: Contents[T], value: T) -> T:
+        """Replace what `read_in` returned, unless the value is equal. Return the value."""
+        if value == old.value:
+            return old.value
+        self._check_size(value)
+        self._put(tx, old, await self.encoded(old, value))
+        return value
 
     async def split(self) -> bool:
         """Convert a whole or missing list to parts, atomically. Return False if it has that form already."""
-        for attempt in range(MAX_ATTEMPTS):
-            node, old = await self.load()
-            if old.split:
-                return attempt > 0
-            await self.store(node, old, self._in_parts(old, old.value))
-        raise self._contended()
+        was_whole = False
+
+        async def split(tx: TreeTransaction) -> None:
+            nonlocal was_whole
+            if not (old := await self.read_in(tx)).split:
+                was_whole = True
+                self._put(tx, old, self._in_parts(old, old.value))
+
+        await transact(self._tree, split)
+        return was_whole
 
     async def drop_empty_parts(self) -> None:
-        """Delete the parts of the buckets without rows, unless the list changes meanwhile."""
-        node, old = await self.load()
-        buckets = {bucket: rows for bucket, rows in old.buckets.items() if rows}
-        if len(buckets) < len(old.buckets):
-            parts = {name: old.parts[name] for bucket in buckets for name in self._part_names(bucket)}
-            empty = [Delete(f"{parts_directory(self.path)}/{name}") for name in sorted(old.parts.keys() - parts.keys())]
-            await self.store(node, old, Contents(old.value, encode_head(parts), parts, buckets), empty)
+        """Delete the parts of the buckets without rows."""
 
-    def _contended(self) -> StreamConflictError:
-        return StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")
+        async def drop(tx: TreeTransaction) -> None:
+            old = await self.read_in(tx)
+            buckets = {bucket: rows for bucket, rows in old.buckets.items() if rows}
+            if len(buckets) < len(old.buckets):
+                parts = {name: old.parts[name] for bucket in buckets for name in self._part_names(bucket)}
+                self._put(tx, old, Contents(old.value, encode_head(parts), parts, buckets))
+
+        await transact(self._tree, drop)
 
     async def encoded(self, old: Contents[T], value: T) -> Contents[T]:
         """Return the contents that replace `old` to store a value."""
@@ -201,27 +235,18 @@ class SharedList(ABC, Generic[T]):
             parts.update(zip(self._part_names(bucket), map(zlib.compress, self._encode_bucket(members)), strict=True))
         return Contents(value, encode_head(parts), parts, {**old.buckets, **changed})
 
-    async def store(
-        self, node: Node | None, old: Contents[T], new: Contents[T], along: Sequence[Operation] = ()
-    ) -> bool:
-        """Replace what `load` returned, in one transaction with `along`. Return False if it must be loaded again."""
-        if node is None:
-            await self._tree.make(self.path)
-            return False
-        directory, missing = parts_directory(self.path), set()
-        if added := [f"{directory}/{name}" for name in sorted(new.parts.keys() - old.parts.keys())]:
-            await self._tree.make(directory)
-            found = await self._tree.get_many(added)  # a deleted head leaves its parts
-            missing = {path for path, part in zip(added, found, strict=True) if part is None}
-        changed = {f"{directory}/{name}": data for name, data in new.parts.items() if old.parts.get(name) != data}
-        writes = [
-            Create(path, data) if path in missing else Write(path, data) for path, data in sorted(changed.items())
-        ]
-        with suppress(RecordChanged, NoSuchRecord, RecordExists):
-            await self._tree.commit([*along, Write(self.path, new.data, node.version), *writes])
-            self._cached = new
-            return True
-        return False
+    def _put(self, tx: TreeTransaction, old: Contents[T], new: Contents[T]) -> None:
+        """Write the head and the changed parts. The head's version stands for all of them."""
+        directory = parts_directory(self.path)
+        tx.put(self.path, new.data)
+        for name in sorted(old.parts.keys() | new.parts.keys()):
+            if name not in new.parts:
+                tx.delete(f"{directory}/{name}")
+            elif name not in old.parts:
+                tx.put(f"{directory}/{name}", new.parts[name])  # a deleted head leaves its parts
+            elif new.parts[name] != old.parts[name]:
+                tx.include(Write(f"{directory}/{name}", new.parts[name]))
+        tx.after_commit(partial(setattr, self, "_cached", new))
 
 
 def _joined(buckets: Mapping[str, Keyed]) -> Keyed:

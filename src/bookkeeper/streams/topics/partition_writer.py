@@ -15,6 +15,7 @@ from ..formats.codec import MAX_BODY_BYTES, Compression
 from ..formats.entry import encode_entry
 from ..formats.records import leading_control_size
 from ..formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..names.members import BROKER_ROLE
 from ..operations import Streams
 from ..policies.writing import LARGEST_BODY, WritePolicy
 from ..retention.policies import StreamPolicy
@@ -22,15 +23,12 @@ from ..stream import Confirm, Stream
 from ..writing.accumulator import Positions
 from ..writing.packing import EncodedEntry, EncodedRecords
 from ..writing.writer import StreamWriter
-from .catalog import LOCK_SECONDS
+from .deletions import LOCK_SECONDS
 
 VISIBILITY_SECONDS = 0.05
 """Native readers see the last record this long after its acknowledgement. A shorter time costs more adds."""
 
 CLOSE_SECONDS = 10.0
-
-BROKER_ROLE = "/broker"
-"""Ends the name under which a broker holds a partition's lock. No other owner can add to a transaction."""
 
 UNBOUNDED = 1 << 60
 """The queue limit of a group log. The real bound is that each connection has at most one change in flight."""
@@ -67,6 +65,10 @@ class _OwnedLog:
     def reasons_to_close(self) -> list[Coroutine[Any, Any, object]]:
         """Return waits that end when another client asks for the lock, or the lock is lost or in doubt."""
         return [self._writer.lock_requested(), self._writer.ownership_lost(in_doubt=True)]
+
+    async def abort(self) -> None:
+        """Release the stream without completing its segment."""
+        await self._writer.abort()
 
     async def close(self, turns: asyncio.Semaphore | None = None) -> None:
         """Release the stream. After an error or a timeout, its segment is left to the next owner's recovery.

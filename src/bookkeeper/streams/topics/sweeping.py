@@ -16,7 +16,7 @@ class ListSweeper:
 
     async def sweep(self, upgraded: bool) -> None:
         """Delete the rows of deleted topics, and in an `upgraded` cluster the parts without rows."""
-        await self._topics._store_factors({})
+        await self._topics._declare_factors({})
         await self._topics.growths.prune(self._topics.stored)
         for each in self._lists if upgraded else ():
             await each.drop_empty_parts()

@@ -6,15 +6,13 @@ Tables such as the topics' replication factors are kept outside the topic list, 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
-from ...metadata.tree import Check, Node, RecordTree, Write
+from ...errors import StreamMetadataError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Node, RecordTree
 from ...record_format import RecordFormat
-
-MAX_ATTEMPTS = 100
 
 Rows = Mapping[str, int]
 
@@ -53,23 +51,22 @@ class SharedValue(ABC, Generic[T]):
             self._decoded = node.data, self._parse(node.data)
         return self._decoded[1]
 
-    async def update(self, change: Callable[[T], Awaitable[T]], guard: Sequence[Check] = ()) -> T:
-        """Replace the value with `change(value)` by compare-and-set, and return it. Raises `StreamConflictError`.
+    async def read_in(self, tx: TreeTransaction) -> T:
+        return self.decode(await tx.get(self.path))
 
-        - `guard`: extra checks for the same metadata transaction. `change` may update this list on each retry.
-        """
-        for _ in range(MAX_ATTEMPTS):
-            old = self.decode(node := await self._tree.get(self.path, fresh=True))
-            if (new := await change(old)) == old:
-                return old
-            if node is None:
-                await self._tree.make(self.path)
-                continue
-            with suppress(RecordChanged, NoSuchRecord):
-                await self._tree.commit([*guard, Write(self.path, data := self._encode(new), node.version)])
-                self._decoded = data, new
-                return new
-        raise StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")
+    def write_in(self, tx: TreeTransaction, value: T) -> None:
+        tx.put(self.path, self._encode(value))
+
+    async def update(self, change: Callable[[T], Awaitable[T]]) -> T:
+        """Replace the value with `change(value)`, and return it. Raises `StreamConflictError`."""
+
+        async def update(tx: TreeTransaction) -> T:
+            old = await self.read_in(tx)
+            if (new := await change(old)) != old:
+                self.write_in(tx, new)
+            return new
+
+        return await transact(self._tree, update)
 
 
 class _Table(NamedTuple):

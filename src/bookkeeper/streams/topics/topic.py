@@ -126,6 +126,11 @@ def with_leaders_of(topic: Topic, other: Topic) -> Topic:
     return replace(topic, leaders=leaders, leader_epochs=other.leader_epochs[:size])
 
 
+def when_ready(topic: Topic) -> Topic:
+    """Return a topic as it is once its pending change is complete."""
+    return replace(topic, partitions=len(topic.leaders), state=State.READY)
+
+
 def same_but_for_leaders(one: Topic | None, other: Topic | None) -> bool:
     """Return whether both topics exist, and differ at most in which brokers lead their partitions."""
     return one is not None and other is not None and with_leaders_of(one, other) == other

@@ -5,16 +5,24 @@ A failover changes the leaders in almost every bucket. They have a column of the
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from ...errors import StreamMetadataError
+from ...metadata.format_level import UPGRADE_COMMAND
+from ...metadata.transactions import TreeTransaction
 from ...record_format import RecordFormat, Style
 from ..operations import Streams
-from .lists import Keyed, SharedList
+from .errors import TopicLimitError
+from .lists import Contents, Keyed, SharedList
 from .parts import is_head, parts_directory, unpack
-from .topic import DIRECTORY, NO_LEADER, Topic, decode_topics, encode_topics
+from .topic import DIRECTORY, NO_LEADER, OFFSETS_TOPIC, Topic, decode_topics, encode_topics
+
+MAX_PARTITIONS = 20_000
+MAX_RECORD_BYTES = 700_000
+"""The stored size of all topics, which one transaction can then write. The rest of ZooKeeper's 1 MB is for node ids."""
 
 
 class _Leaders(NamedTuple):
@@ -34,6 +42,19 @@ class TopicList(SharedList[Mapping[str, Topic]]):
 
     def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace, "topics", {})
+        self.updating = asyncio.Lock()
+        """For `TreeTransaction.hold`, before a transaction reads the list in order to change it."""
+
+    async def change_in(
+        self, tx: TreeTransaction, old: Contents[Mapping[str, Topic]], changes: Mapping[str, Topic | None]
+    ) -> Mapping[str, Topic]:
+        """Replace, add or, with None, remove topics. Return all topics. Raises `TopicLimitError`."""
+        new = {name: topic for name, topic in {**old.value, **changes}.items() if topic is not None}
+        if new == old.value:
+            return old.value
+        _check_limits(old.value, contents := await self.encoded(old, new))
+        self._put(tx, old, contents)
+        return new
 
     def _parse(self, data: bytes) -> Mapping[str, Topic]:
         return decode_topics(data, self.path)
@@ -60,6 +81,23 @@ class TopicList(SharedList[Mapping[str, Topic]]):
             return topics  # a backup of release 0.4.0 copied the columns at different times; the controller assigns
         rows = zip(topics.values(), leaders, epochs or [()] * len(topics), strict=True)
         return {topic.name: replace(topic, leaders=ids, leader_epochs=since) for topic, ids, since in rows}
+
+
+def _check_limits(old: Mapping[str, Topic], contents: Contents[Mapping[str, Topic]]) -> None:
+    """Raise `TopicLimitError` if added topics, partitions or configurations make the stored topic list too large."""
+    new = contents.value
+    grown = (
+        name not in old or len(topic.leaders) > len(old[name].leaders) or topic.configs != old[name].configs
+        for name, topic in new.items()
+        if name != OFFSETS_TOPIC
+    )
+    if not any(grown):
+        return
+    if (total := sum(len(topic.leaders) for topic in new.values())) > MAX_PARTITIONS:
+        raise TopicLimitError(f"a namespace holds at most {MAX_PARTITIONS} partitions, not {total}; delete topics")
+    if contents.size > MAX_RECORD_BYTES:
+        remedy = "delete topics" if contents.split else f"delete topics, or run `{UPGRADE_COMMAND}`"
+        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; {remedy}")
 
 
 def topics_in(namespace: str, path: str, data: bytes) -> dict[str, Topic]:

@@ -11,12 +11,12 @@ from ....errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamM
 from ....record_format import RecordFormat, Style
 from ...formats.segment import PRODUCER_STATE
 from ...formats.transactions import Participant, Transaction, TransactionKey
+from ...names.members import BROKER_ROLE
 from ...names.windows import NEWEST
 from ...operations import Streams
 from ...reading.decisions import ALL_OFFSETS
 from ...stream import Stream
 from ..catalog import Topics
-from ..partition_writer import BROKER_ROLE
 
 MAX_ATTEMPTS = 100
 RANGES_AT_ONCE = 10_000
