@@ -212,7 +212,8 @@ def test_only_the_entry_points_of_streams_import_topics(modules):
 
 def test_the_broker_imports_only_topics_and_formats_from_streams(modules):
     names = [name for module in modules if module.top == "broker" for _, name in module.imports]
-    assert {name[2] for name in names if name[1:2] == ("streams",)} <= {"topics", "formats", "dlsn", "context"}
+    allowed = {"topics", "formats", "dlsn", "context", "features"}
+    assert {name[2] for name in names if name[1:2] == ("streams",)} <= allowed
 
 
 def foreign_private_uses(modules):

@@ -10,8 +10,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
+from bookkeeper.streams.features import Feature
 from bookkeeper.streams.topics import OldBrokerError
-from bookkeeper.streams.topics.lists import formats_upgraded
 from bookkeeper.streams.topics.upgrade import lists_of
 from tests.broker.kills import COMMAND, Program
 
@@ -72,7 +72,7 @@ class Release:
 
 async def stored(uri):
     async with bookkeeper.connect(uri) as bk, bookkeeper.open_namespace("/streams", client=bk) as ns:
-        return await formats_upgraded(ns), [await each.read() for each in lists_of(ns)]
+        return await ns.context.features.allows(Feature.LISTS_IN_PARTS), [await each.read() for each in lists_of(ns)]
 
 
 def restored(backup):

@@ -10,8 +10,9 @@ import pytest
 import bookkeeper
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.bookie_records import cluster_directory
-from bookkeeper.metadata.format_level import LISTS_IN_PARTS, raise_format_level
+from bookkeeper.metadata.format_level import raise_format_level
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.features import Feature
 from bookkeeper.streams.publishing.marker import Marker, encode_marker
 from bookkeeper.testing import EmbeddedCluster
 from tests.damage.images import scratch_directory
@@ -84,7 +85,7 @@ def released(tmp_path_factory):
 async def set_level_of_release(driver):
     if await driver.tree.get(path := f"{await cluster_directory(driver)}/formats"):
         await driver.tree.delete(path)
-    await raise_format_level(driver.tree, await cluster_directory(driver), LISTS_IN_PARTS)
+    await raise_format_level(driver.tree, await cluster_directory(driver), Feature.LISTS_IN_PARTS.format_level)
 
 
 @pytest.mark.long

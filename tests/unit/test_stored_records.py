@@ -32,6 +32,7 @@ from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.features import Features
 from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
 from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
@@ -63,6 +64,7 @@ def namespace(driver):
     client = SimpleNamespace(context=SimpleNamespace(driver=store))
     decisions = SimpleNamespace(around=lambda *_: nullcontext(), request_backup=lambda: asyncio.sleep(0))
     context = SimpleNamespace(tree=driver.tree, runtime=runtime, client=client, decisions=decisions)
+    context.features = Features(client, driver.tree, "/ns")
     return SimpleNamespace(path="/ns", context=context)
 
 

@@ -8,32 +8,21 @@ Applications and jobs do not register, so only an operator knows that no older o
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from typing import NamedTuple
 
-from ..errors import MetadataError, RecordChanged, RecordExists, UnsafeOperationError
+from ..errors import MetadataError, UnsafeOperationError
 from ..record_format import RecordFormat
 from .api import MetadataDriver
 from .bookie_records import cluster_directory
 from .members import HasNodes
+from .transactions import TreeTransaction, transact
 from .tree import RecordTree
 
 log = logging.getLogger(__name__)
 
-LISTS_IN_PARTS, CONSUMER_PROTOCOL = 1, 2
-"""The levels that exclude the releases up to 0.4.0, and up to 0.5.0. A cluster without the record has level 0."""
-
-DECISION_RECEIPTS = CONSUMER_PROTOCOL
-"""The level from which every client stores receipts for its deletions and other decisions."""
-
-SWEEPING = 2
-"""The level from which maintenance removes records that release 0.5.0 relies on (spec streams §10.10)."""
-
-PROFILE_ROLES = CONSUMER_PROTOCOL
-"""The level from which native profiles have roles, and can be revoked."""
-
-FORMAT_LEVEL = CONSUMER_PROTOCOL
-"""The level of this release's formats."""
+FORMAT_LEVEL = 2
+"""The level of this release's formats. Level 1 excludes the releases up to 0.4.0, and level 2 those up to 0.5.0. A
+cluster without the record has level 0. `streams.features` lists what each level allows."""
 
 UPGRADE_COMMAND = "bookkeeper metadata upgrade"
 
@@ -53,22 +42,20 @@ async def read_format_level(tree: RecordTree, directory: str) -> int:
 
 async def raise_format_level(tree: RecordTree, directory: str, level: int = FORMAT_LEVEL) -> bool:
     """Allow the formats of a level, and return whether that is a change. Raises `MetadataError`."""
-    await tree.make(directory)
-    path, data = f"{directory}/formats", _FORMAT.encode(_Record(level))
-    with suppress(RecordExists):
-        await tree.create(path, data)
-        return True
-    while (node := await tree.get(path, fresh=True)) and _FORMAT.decode(node.data, path).level < level:
-        with suppress(RecordChanged):  # every write raises the level
-            await tree.write(path, data, node.version)
-            return True
-    return False
+
+    async def store(tx: TreeTransaction) -> bool:
+        node = await tx.get(path := f"{directory}/formats")
+        if is_lower := node is None or _FORMAT.decode(node.data, path).level < level:
+            tx.put(path, _FORMAT.encode(_Record(level)))
+        return is_lower
+
+    return await transact(tree, store)
 
 
 async def require_current_nodes(driver: MetadataDriver) -> None:
     """Exclude older nodes with join files for good. Raises `UnsafeOperationError` instead while one is running."""
     if isinstance(driver, HasNodes):
-        if older := sorted(name for name, level in (await driver.running_nodes()).items() if level < PROFILE_ROLES):
+        if older := sorted(name for name, level in (await driver.running_nodes()).items() if level < FORMAT_LEVEL):
             raise UnsafeOperationError(
                 f"release 0.5.0 still runs on {', '.join(older)}: upgrade every node first. Nothing was changed"
             )

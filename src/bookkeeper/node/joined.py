@@ -19,6 +19,7 @@ from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..processes.supervisor import Child, on_stop_signal, write_line
 from ..runtime import Runtime, TaskScope
+from ..streams.features import Feature
 from . import checks, defaults
 from .addresses import aliases
 from .certificates import NodeCertificates
@@ -33,7 +34,7 @@ from .etcd.storage import MemberStorage
 from .gateway.server import Gateway
 from .join_file import JoinFile, loopback_address
 from .members import Members
-from .moving import MOVE_LEVEL, format_level
+from .moving import format_level
 from .plan import NodeOptions, Plan
 from .proof import Caller, Proof, check_not_moved, instance_of
 from .revocations import Revocations
@@ -210,7 +211,7 @@ class _JoinedSupervisor(NodeSupervisor):
         while storage.record.format_level is None:
             with suppress(BookKeeperError, OSError):  # others log the failures of the store and the disk
                 async with self._connect() as driver:
-                    if (level := await format_level(driver)) >= MOVE_LEVEL:
+                    if Feature.MOVING_MACHINES.suits_format(level := await format_level(driver)):
                         storage.save(replace(storage.record, format_level=level))
             await asyncio.sleep(LEVEL_SECONDS)
 

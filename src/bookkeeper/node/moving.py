@@ -13,6 +13,7 @@ from ..metadata.api import MetadataDriver
 from ..metadata.bookie_records import cluster_directory
 from ..metadata.format_level import UPGRADE_COMMAND, read_format_level
 from ..runtime import Runtime
+from ..streams.features import Feature
 from .addresses import Address, Addresses, address_of, machine_at, merged
 from .ca_replacement import open_cluster
 from .directory import NodeDirectory
@@ -20,9 +21,6 @@ from .etcd.registry import RETIRED
 from .etcd.storage import MemberStorage
 from .join_file import JoinFile
 from .machines import open_machines
-
-MOVE_LEVEL = 2
-"""The format level from which machines may move. Release 0.5.0 takes a machine's name for its address."""
 
 
 async def format_level(driver: MetadataDriver) -> int:
@@ -50,7 +48,7 @@ async def move(runtime: Runtime, path: Path, directory: Path, moves: Mapping[str
             "--dir. If no machine will run release 0.5.0 again, pass --force, and upgrade afterwards. "
             "Nothing was changed"
         )
-    if level is not None and level < MOVE_LEVEL:
+    if level is not None and not Feature.MOVING_MACHINES.suits_format(level):  # 0.5.0 takes a name for an address
         raise UnsafeOperationError(
             f"release 0.5.0 cannot follow a machine that moves: first run `{UPGRADE_COMMAND}`. Nothing was changed"
         )

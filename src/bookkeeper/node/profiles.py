@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from ..errors import AlreadyExistsError, ConfigurationError, NotFoundError, UnsafeOperationError
 from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import PROFILE_ROLES, UPGRADE_COMMAND, read_format_level, require_current_nodes
+from ..metadata.format_level import UPGRADE_COMMAND, read_format_level, require_current_nodes
 from ..metadata.members import HasNodes
 from ..metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..record_format import RecordFormat
@@ -28,6 +28,7 @@ from ..security.access import Role, utc_text
 from ..security.cluster_ca import CA_DAYS
 from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
+from ..streams.features import Feature
 from ..streams.names.discovery import find_namespaces
 from ..streams.namespace import Namespace
 from ..streams.topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
@@ -127,7 +128,8 @@ class Profiles:
     async def _is_upgraded(self) -> bool:
         driver = self._cluster.driver
         level = await read_format_level(driver.tree, await cluster_directory(driver))
-        return level >= PROFILE_ROLES or bool(await (await self._stored()).read())  # a restore can lower the level
+        is_allowed = Feature.PROFILE_ROLES.suits_format(level)
+        return is_allowed or bool(await (await self._stored()).read())  # a restore can lower the level
 
     async def create_native(
         self, name: str, out: Path, *, replace: bool, role: str | None = None, seconds: float | None = None

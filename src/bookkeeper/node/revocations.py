@@ -16,11 +16,12 @@ from typing import NoReturn
 from ..errors import BookKeeperError, text_of
 from ..metadata.api import MetadataDriver
 from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import PROFILE_ROLES, read_format_level
+from ..metadata.format_level import FORMAT_LEVEL, read_format_level
 from ..metadata.members import HasNodes
 from ..metadata.profile_list import FORMAT, ProfileList, StoredProfiles
 from ..security.access import REVOKED, REVOKED_FILE, Revoked
 from ..security.secret_files import update_secret
+from ..streams.features import Feature
 from .certificates import Connect
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,8 @@ class Revocations:
                     await stored.merge(self._known)
                 if self._known:
                     await stored.confirm(machine, self._known)
-                is_upgraded = self._known or await read_format_level(driver.tree, directory) >= PROFILE_ROLES
+                level = FORMAT_LEVEL if self._known else await read_format_level(driver.tree, directory)
+                is_upgraded = Feature.PROFILE_ROLES.suits_format(level)
                 if is_upgraded and isinstance(driver, HasNodes):  # a new or recovered etcd does not exclude them yet
                     await driver.exclude_older_nodes()
                 self._problem = ""

@@ -11,6 +11,7 @@ from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
 from ..runtime.tasks import overlapped
 from .decisions import DecisionReceipts
+from .features import Features
 from .formats.label import Decision
 from .names.federation import Federation
 from .names.lock import LogLock
@@ -46,6 +47,7 @@ class NamespaceContext:
         self.tree = tree = SharedReads(tree, self.runtime)
         self.gate = RestoreGate(client, tree if in_cluster_store else client.context.driver.tree, path, roll_forward)
         self.path = path
+        self.features = Features(client, tree, path)
         self.logs = Logs(tree, path)
         self.federation = Federation(tree, path) if federated else None
         self.ledgers = StreamLedgers(client, replication or Replication())

@@ -10,12 +10,12 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
-from ..errors import IncorrectParameterError, StreamConflictError, StreamMetadataError, Unsupported
+from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
 from ..metadata.tree import Check, Operation, RecordTree
-from ..record_format import RecordFormat
 from .errors import SchemaError
+from .features import Feature, older_brokers
 from .formats.keyed import Codec
 from .formats.label import StreamLabel
 from .names.logs import LogRecords, Logs
@@ -39,20 +39,7 @@ from .rows.types import DataType
 
 MAX_ATTEMPTS = 100
 
-MERGING_LEVEL = 2
-"""The feature level from which brokers can read merged segments (spec broker §6.1)."""
-
 SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
-
-
-class _Broker(NamedTuple):
-    """The fields of a broker's registration (`topics.members`) that say which formats it reads."""
-
-    id: int
-    level: int = 0
-
-
-_BROKER = RecordFormat(_Broker, "broker registration", error=StreamMetadataError, optional=["level"])
 
 
 class SettingsRecord:
@@ -108,13 +95,9 @@ class SettingsRecord:
             await self._check_compaction(policy)
         await self._records.put(encoded, stream=self._stream, expected=found.version, guard=guard)
 
-    async def older_brokers(self, level: int = MERGING_LEVEL) -> list[int]:
-        """Return the node ids of the namespace's registered brokers below a feature level."""
-        brokers = f"{self._namespace}/.kafka/brokers"
-        listing = await self._tree.children(brokers, fresh=True)
-        nodes = await self._tree.get_many([f"{brokers}/{name}" for name in (listing.names if listing else ())])
-        registered = [_BROKER.decode(node.data, brokers) for node in nodes if node and node.data]
-        return sorted(each.id for each in registered if each.level < level)
+    async def older_brokers(self, feature: Feature) -> list[int]:
+        """Return the node ids of the namespace's registered brokers that lack a feature."""
+        return sorted(node.id for node in await older_brokers(self._tree, self._namespace, feature))
 
     async def merging_enabled(self) -> bool:
         """Return whether the namespace's streams may merge segments."""
@@ -123,7 +106,7 @@ class SettingsRecord:
 
     async def enable_merging(self) -> None:
         """Allow the namespace's streams to merge segments. Raises `Unsupported`, `StreamConflictError`."""
-        if older := await self.older_brokers():
+        if older := await self.older_brokers(Feature.MERGING):
             raise Unsupported(
                 "merging cannot be enabled while a broker of release 0.3.0 or earlier is registered: upgrade or stop "
                 f"broker {', '.join(map(str, older))}"
@@ -167,7 +150,7 @@ class StreamSettings(SettingsRecord):
         if (policy.codec or defaults.get(CODEC)) != Codec.KV1:
             raise IncorrectParameterError(f"stream {self._name} can be compacted only with the codec kv1 (--codec kv1)")
         await self.check_compactable()
-        if await self.older_brokers(1):
+        if await self.older_brokers(Feature.COMPACTION):
             raise Unsupported("compaction cannot be enabled while a broker of release 0.2.0 is registered: upgrade it")
 
     async def merge_rule(self, compaction: CompactionPolicy | None) -> MergeRule | None:

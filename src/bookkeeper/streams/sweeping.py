@@ -12,11 +12,11 @@ from contextlib import contextmanager, suppress
 from urllib.parse import unquote
 
 from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused
-from ..metadata.format_level import SWEEPING, read_format_level
 from ..metadata.identity import RESTORING
 from ..metadata.tree import Delete, RecordTree, parent_of
 from .context import NamespaceContext
 from .dlsn import DLSN
+from .features import Feature
 from .names.directories import delete_each, drop_name, drop_unused_names, while_absent
 from .names.namespaces import settings_path
 from .names.paths import LogPaths
@@ -35,7 +35,7 @@ async def sweep(context: NamespaceContext, sweep_topics: Callable[[bool], Awaita
         if context.federation is not None or await _is_restoring(context):
             return
         directory = await store.cluster_directory()
-        upgraded = await read_format_level(store.tree, directory) >= SWEEPING
+        upgraded = await context.features.allows(Feature.SWEEPING)
         names: Sequence[str] = ()
         if not any(f"{each}/".startswith(f"{context.path}/") for each in (directory, context.tree.cluster_parent)):
             with _logged("names"):  # not among the cluster's own records, some of which are empty

@@ -12,11 +12,12 @@ import bookkeeper
 from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.errors import ServiceUnavailable, StreamMetadataError
+from bookkeeper.streams.features import Feature
 from bookkeeper.streams.topics import Topic, TopicLimitError, Topics, topic_list
 from bookkeeper.streams.topics.acls import Acl, AclList, Acls, Operation, ResourceType
 from bookkeeper.streams.topics.credentials import Credential, Credentials
 from bookkeeper.streams.topics.growth import Growths
-from bookkeeper.streams.topics.lists import LargeTable, formats_upgraded
+from bookkeeper.streams.topics.lists import LargeTable
 from bookkeeper.streams.topics.parts import bucket_of, parts_directory
 from bookkeeper.streams.topics.upgrade import lists_of, upgrade_namespace
 from tests.support.formats import forget_format_level
@@ -160,7 +161,7 @@ async def test_a_conversion_can_stop_after_any_write_and_be_restored(ns, tmp_pat
     await forget_format_level(ns.client)
     await fill(ns, 4)
     before, commit, forms = await values(ns), ns.context.tree.commit, set()
-    assert not await formats_upgraded(ns)
+    assert not await ns.context.features.allows(Feature.LISTS_IN_PARTS)
 
     async def last_commit(operations):
         await commit(operations)
@@ -177,7 +178,7 @@ async def test_a_conversion_can_stop_after_any_write_and_be_restored(ns, tmp_pat
             nodes = await read_namespace(ns.context.tree, "/ns")
             await write_namespace(copy.context.tree, nodes, copy.client.service_uri)
             assert await values(copy) == await values(ns) == before
-            assert await formats_upgraded(copy) == bool(split)
+            assert await copy.context.features.allows(Feature.LISTS_IN_PARTS) == bool(split)
     assert forms == {*range(7)}
 
 
@@ -202,7 +203,7 @@ async def test_later_namespaces_follow_the_cluster(ns):
     for path, upgraded in ("/before", False), ("/after", True):
         async with bookkeeper.open_namespace(path, client=ns.client, create=True) as other:
             await Topics(other).create("t")
-            assert await formats_upgraded(other) == upgraded
+            assert await other.context.features.allows(Feature.LISTS_IN_PARTS) == upgraded
         await bookkeeper.Admin(ns.client).cluster.upgrade()
 
 
@@ -211,4 +212,4 @@ async def test_a_nested_namespace_is_converted_by_name(ns):
     async with bookkeeper.open_namespace("/ns/inner", client=ns.client, create=True) as inner:
         await Topics(inner).create("t")
         assert await bookkeeper.Admin(ns.client).cluster.upgrade(namespaces=["/ns/inner"]) == ("/ns", "/ns/inner")
-        assert await formats_upgraded(inner)
+        assert await inner.context.features.allows(Feature.LISTS_IN_PARTS)

@@ -13,11 +13,12 @@ from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
 from ...metadata.bookie_records import directory_of
-from ...metadata.format_level import DECISION_RECEIPTS, read_format_level
+from ...metadata.format_level import read_format_level
 from ...metadata.formats.backup import Header
 from ...metadata.identity import RESTORING
 from ...metadata.restores import RestoreRecords
 from ...metadata.uri import parse_service_uri
+from ...streams.features import Feature
 from ...streams.operations import Streams
 from ...streams.restoring.expiring import Expiring, find_expiring
 from ...streams.restoring.report import RollForwardReport
@@ -145,7 +146,8 @@ class Backups(Operations):
                 raise StalePlanError(f"{uri} has changed since the restore was planned; plan again")
             kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward))
         level = await read_format_level(self._driver.tree, directory_of(self._driver, backup.instance_id))
-        has_receipts = level >= DECISION_RECEIPTS and abs(runtime.wall_ms() - backup.time_ms) <= certain_ms()
+        is_recent = abs(runtime.wall_ms() - backup.time_ms) <= certain_ms()
+        has_receipts = is_recent and Feature.DECISION_RECEIPTS.suits_format(level)
         return RestoreResult(kept, self._driver.restores.id_warning, not (roll_forward and has_receipts))
 
     @operation

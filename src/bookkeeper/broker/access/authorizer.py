@@ -15,6 +15,7 @@ from ipaddress import ip_network
 
 from ... import Namespace
 from ...errors import StreamMetadataError
+from ...streams.features import Feature
 from ...streams.topics.acls import (
     CLUSTER_NAME,
     OPERATIONS,
@@ -150,7 +151,7 @@ class Authorizer:
         """Load the ACLs. Raises `OldBrokerError`, `StreamMetadataError` and `MetadataError`."""
         if self.enabled:
             await self.refresh()
-            await exclude_old_brokers(self._namespace, "ACLs")
+            await exclude_old_brokers(self._namespace, Feature.ACLS)
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif await self.store.read():

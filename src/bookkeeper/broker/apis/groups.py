@@ -9,6 +9,7 @@ from typing import Any
 
 from ...errors import BookKeeperError
 from ...runtime.shielding import shielded
+from ...streams.features import Feature
 from ...streams.formats.transactions import Participant, TransactionKey
 from ...streams.topics.acls import Operation, ResourceType
 from ...streams.topics.group_members import Partition
@@ -21,7 +22,6 @@ from ...streams.topics.groups import (
     pending_change,
     removal_change,
 )
-from ...streams.topics.lists import formats_upgraded
 from ...streams.topics.offsets import resume_offset
 from ...streams.topics.topic import OFFSETS_TOPIC, Topic, is_topic_name
 from ...streams.topics.transactions.rules import Producer, Reason, Refused, admit
@@ -112,7 +112,7 @@ class GroupApis:
             return failed | KafkaError(Code.INVALID_REQUEST, message).fields()
         if denial := request.access.denial(Operation.DESCRIBE, kind, key):
             return failed | denial.fields()
-        if kind is not GROUP and not await formats_upgraded(self._namespace):
+        if kind is not GROUP and not await self._namespace.context.features.allows(Feature.TRANSACTIONS):
             # Java's client shows the message only with an unexpected code. librdkafka, which sends older versions,
             # retries every code but that of a failed authorization.
             batched = request.version >= _FIRST_VERSION_WITH_BATCHED_FIND

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from ...errors import BookKeeperError
+from ...streams.features import Feature
 from ...streams.formats.transactions import GROUP as NO_PARTITION
 from ...streams.formats.transactions import Participant, State, Transaction
 from ...streams.topics.acls import Operation, ResourceType
-from ...streams.topics.lists import formats_upgraded
 from ...streams.topics.topic import OFFSETS_TOPIC, is_topic_name
 from ...streams.topics.transactions.coordinator import TransactionCoordinator
 from ...streams.topics.transactions.rules import Producer, Reason, Refused
@@ -95,7 +95,7 @@ class TransactionApis:
         request.access.check(Operation.WRITE, TRANSACTIONAL_ID, name)
         if not name or (producer.id == -1) != (producer.epoch == -1):
             raise KafkaError(Code.INVALID_REQUEST)
-        if not await formats_upgraded(self._shared.namespace):
+        if not await self._shared.namespace.context.features.allows(Feature.TRANSACTIONS):
             raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NEEDS_UPGRADE)
         if not 0 < timeout_ms <= self._shared.config.transaction_max_timeout_ms:
             raise KafkaError(Code.INVALID_TRANSACTION_TIMEOUT)

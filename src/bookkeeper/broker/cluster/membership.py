@@ -28,9 +28,10 @@ from ...record_format import RecordFormat
 from ...runtime import TaskScope, guarded
 from ...runtime.tasks import both, first_completed, overlapped
 from ...runtime.waiting.backoff import Backoff, Pauses
+from ...streams.features import Feature
 from ...streams.topics.configs import largest_record
-from ...streams.topics.lists import LargeTable, formats_upgraded
-from ...streams.topics.members import LEVEL, PARTITION_EPOCHS_LEVEL, Endpoint, Node, age_rank, read_brokers
+from ...streams.topics.lists import LargeTable
+from ...streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
 from ...streams.topics.requests import TopicRequests
 from ...streams.topics.tables import NODE_IDS, Rows, Table
 from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic, when_ready
@@ -48,7 +49,6 @@ FINISH_AFTER_SECONDS = 10.0
 
 REMEMBERED_ADDRESSES = 2000
 
-RISING_EPOCHS_LEVEL = 3
 ABSENT_SECONDS = 3600.0
 """How long a stopped broker, which may be of an older release, keeps such releases from being excluded."""
 
@@ -139,6 +139,10 @@ class Cluster:
     def controller_id(self) -> int:
         return next(iter(self.brokers), -1)
 
+    def _have(self, feature: Feature) -> bool:
+        """Return whether all running brokers have a feature."""
+        return feature.suits_brokers(self._level)
+
     @property
     def largest_record(self) -> int:
         """The size limit in bytes for a stored record, which every running broker must be able to read."""
@@ -152,7 +156,7 @@ class Cluster:
     @property
     def epochs_rise(self) -> bool:
         """Whether the announced epoch rises with every change of leader."""
-        return self._assignment.latest >= 0 and self._level >= RISING_EPOCHS_LEVEL
+        return self._assignment.latest >= 0 and self._have(Feature.RISING_EPOCHS)
 
     @property
     def highest_epoch(self) -> int:
@@ -164,10 +168,12 @@ class Cluster:
         leader is of an older release, and would refuse the epoch."""
         level = node.level if (node := self.brokers.get(topic.leaders[partition])) else self._level
         if self._assignment.latest < 0:
-            return -1 if self.epoch > LAST_INITIAL_BLOCK and not level else self.epoch
-        if self._level >= PARTITION_EPOCHS_LEVEL:
+            return (
+                -1 if self.epoch > LAST_INITIAL_BLOCK and not Feature.RECORD_EPOCHS.suits_brokers(level) else self.epoch
+            )
+        if self._have(Feature.PARTITION_EPOCHS):
             return self._assignment.epoch_of(topic, partition)
-        return self._assignment.latest if level >= RISING_EPOCHS_LEVEL else -1
+        return self._assignment.latest if Feature.RISING_EPOCHS.suits_brokers(level) else -1
 
     def check_epoch(self, epoch: int) -> None:
         """Raise `KafkaError` if a client's leader epoch is newer than this broker's, or predates a restore. The latter
@@ -177,7 +183,8 @@ class Cluster:
         """
         if epoch > self.highest_epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
-        if 0 <= epoch < (first_assignment_epoch(self.epoch) if self.epochs_rise else self.epoch) and self._level:
+        oldest = first_assignment_epoch(self.epoch) if self.epochs_rise else self.epoch
+        if 0 <= epoch < oldest and self._have(Feature.RECORD_EPOCHS):
             raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
     def leads(self, topic: Topic, partition: int) -> bool:
@@ -463,7 +470,7 @@ class Cluster:
         """Let all partitions share one epoch while a broker up to release 0.6.0 is registered, and no longer."""
 
         def must_share() -> bool:
-            return self._level < PARTITION_EPOCHS_LEVEL
+            return not self._have(Feature.PARTITION_EPOCHS)
 
         def is_due() -> bool:
             latest, floor = self._assignment
@@ -477,10 +484,11 @@ class Cluster:
         """Start the assignment epoch once no broker of an older release runs, or is expected back."""
 
         def is_due() -> bool:
-            return self._is_controller() and self._level >= RISING_EPOCHS_LEVEL and self._assignment.latest < 0
+            return self._is_controller() and self._have(Feature.RISING_EPOCHS) and self._assignment.latest < 0
 
         await self._until(is_due)
-        known = set() if await formats_upgraded(self._namespace) else set((await self._node_ids.read()).values())
+        is_upgraded = await self._namespace.context.features.allows(Feature.LISTS_IN_PARTS)
+        known = set() if is_upgraded else set((await self._node_ids.read()).values())
         with suppress(TimeoutError):
             async with asyncio.timeout(ABSENT_SECONDS):
                 await self._until(lambda: not is_due() or known <= self.brokers.keys())

@@ -17,7 +17,6 @@ from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.formats.summary import BatchSummary, summarize
 from ...streams.topics.admission import Admission, Fault
 from ...streams.topics.configs import largest_record
-from ...streams.topics.members import lowest_level
 from ...streams.topics.topic import Topic
 from ..errors import OptionError
 from .bodies import lengths_of
@@ -47,7 +46,7 @@ class TaskAdmission:
         admission = Admission(topic, warn=lambda rule, message: self.warnings.setdefault((topic.name, rule), message))
         violation, now = None, context.runtime.wall_ms()
         if is_large := batch.largest > LARGEST_PAYLOAD:
-            level = await lowest_level(self._namespace)
+            level = await self._namespace.context.features.broker_level()
             admission.largest = largest_record(context.config.nettyMaxFrameSizeBytes, level)
             if batch.largest <= admission.largest and admission.check_size(batch.size):
                 large = (each for each in payloads if len(each) > LARGEST_PAYLOAD)

@@ -13,9 +13,9 @@ from dataclasses import replace
 from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
-from ...metadata.format_level import SWEEPING, read_format_level
 from ...metadata.tree import Node, RecordTree
 from ..context import NamespaceContext
+from ..features import Feature
 from .marker import Marker, decode_marker, encode_marker
 from .staging import MAX_ATTEMPTS, SINKS, sink_path
 
@@ -29,8 +29,7 @@ def covers(targets: Iterable[str], name: str) -> bool:
 
 async def are_renames_followed(context: NamespaceContext) -> bool:
     """Return whether every client updates targets. Release 0.5.0 does not, so a live sink would look unused."""
-    store = context.client.context.driver
-    return await read_format_level(store.tree, await store.cluster_directory()) >= SWEEPING
+    return await context.features.allows(Feature.SWEEPING)
 
 
 def extended(marker: Marker | None, names: Iterable[str]) -> tuple[str, ...] | None:

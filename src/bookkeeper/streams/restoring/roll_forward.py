@@ -32,13 +32,13 @@ from ...errors import (
     Unsupported,
 )
 from ...metadata.api import MetadataDriver, Versioned
-from ...metadata.format_level import DECISION_RECEIPTS
 from ...metadata.restores import UNREPORTED_REMEDY, RestoreRecords
 from ...metadata.roll_forward import BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ...metadata.tree import Check
 from ...metadata.walking import gather_bounded
 from ...types import BookieId
 from ..errors import SegmentFormatError
+from ..features import Feature
 from ..formats.binding import Binding, encode_binding
 from ..formats.label import Action, Kind, Label
 from ..names.lock import LogLock
@@ -231,7 +231,7 @@ class _Attempt:
     def _may_lack_decisions(self, labels: Sequence[Label]) -> bool:
         """Return whether older releases may have been in use, or several bookies are gone or have lost data."""
         baseline, ledgers = self._baseline, self._ledgers
-        if self._may_lack_receipts() or baseline.format_level < DECISION_RECEIPTS:
+        if self._may_lack_receipts() or not Feature.DECISION_RECEIPTS.suits_format(baseline.format_level):
             return True
         recent = (each for each in labels if each.ledger_id >= baseline.first_id and not each.decision)
         return any(each.stamp is None for one in recent for each in one.streams) or ledgers.may_have_lost_ledgers

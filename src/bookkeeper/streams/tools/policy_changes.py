@@ -12,6 +12,7 @@ from typing import Any
 
 from ...client.placement.groups import ALL, BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError
+from ..features import Feature
 from ..formats.keyed import Codec
 from ..namespace import Namespace
 from ..policies.compaction import CompactionPolicy, MergingPolicy
@@ -59,7 +60,7 @@ async def change_policy(
     changed = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
     namespace.context.check_writable()
     if name is not None and changed.compaction not in (None, own.compaction):
-        await exclude_old_brokers(namespace, "compaction")
+        await exclude_old_brokers(namespace, Feature.COMPACTION)
     await namespace._set_policy(changed, name, ignore_topic, sets_retention=sets_retention)
 
 

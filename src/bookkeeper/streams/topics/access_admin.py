@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ...errors import NotFoundError
+from ..features import Feature
 from ..operations import Streams
 from .acls import OPERATIONS, WILDCARD, Acl, AclFilter, Acls, InvalidAclError, Operation, PatternType, read_stored
 from .credentials import (
-    CREDENTIALS_LEVEL,
     HASHES,
     MAX_ITERATIONS,
     MIN_ITERATIONS,
@@ -24,7 +24,7 @@ from .credentials import (
     check_name,
 )
 from .hosts import parse_address, parse_range
-from .members import old_brokers, read_brokers
+from .members import read_brokers
 
 
 def check_effective(acl: Acl) -> None:
@@ -132,4 +132,4 @@ class UserAdmin:
 
     async def ignored_at(self) -> builtins.list[str]:
         """Return the addresses of the running brokers that are too old to accept stored users."""
-        return [node.address for node in await old_brokers(self._namespace, CREDENTIALS_LEVEL)]
+        return [node.address for node in await self._namespace.context.features.older_brokers(Feature.STORED_USERS)]

@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 from ...errors import InvalidArgumentError, StreamMetadataError
 from ...record_format import RecordFormat, Style
+from ..features import Feature
 from ..formats.label import Action
 from ..operations import Streams
 from .access_lists import AccessList
 from .errors import OldBrokerError, TopicError, TopicLimitError
 from .hosts import is_range, parse_range
 from .lists import Keyed
-from .members import old_brokers
 from .topic import DIRECTORY
 
 CLUSTER_NAME = "kafka-cluster"
@@ -32,9 +32,6 @@ MAX_TEXT = 1000
 """The most characters in a resource name, principal or host."""
 MAX_MATCHES = 100_000
 """The most ACLs that one removal reports. Overlapping filters report an ACL several times."""
-
-RANGES_LEVEL = 2
-"""The feature level from which brokers match address ranges."""
 
 
 class InvalidAclError(TopicError, InvalidArgumentError):
@@ -221,7 +218,7 @@ class Acls:
         for acl in valid:
             check_host(acl.host)
         ranges = {acl for acl in valid if is_range(acl.host)}
-        if ranges and (old := await old_brokers(self._namespace, RANGES_LEVEL)):
+        if ranges and (old := await self._namespace.context.features.older_brokers(Feature.ADDRESS_RANGES)):
             raise OldBrokerError(
                 "an ACL cannot have an address range while a broker of release 0.3.0 or earlier is registered: upgrade "
                 f"or stop {', '.join(node.address for node in old)}"

@@ -19,6 +19,7 @@ from ...errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflic
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Operation
 from ...metadata.walking import gather_bounded
+from ..features import Feature
 from ..names.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
 from ..operations import Streams
 from ..retention.policies import StreamPolicy
@@ -46,7 +47,7 @@ from .errors import (
 )
 from .growth import Growths
 from .lists import LargeTable
-from .members import exclude_old_brokers, lowest_level
+from .members import exclude_old_brokers
 from .tables import FACTORS, Rows
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
@@ -71,8 +72,6 @@ ONLY_PARTITION_0 = "topic %s has several partitions, and readers of the stream o
 
 MAX_REPLICAS = 16
 
-GROWTH_LEVEL = 2
-"""The feature level of brokers that can serve an adopted stream with added partitions."""
 
 CONCURRENT_STREAMS = 32
 NAMES_PER_ITERATION = 256
@@ -254,7 +253,7 @@ class Topics:
         check_topic_name(name)
         check_lags(configs := checked_configs(configs or {}))
         if LEVELS.keys() & configs.keys():
-            configs = merged_configs({}, for_level(configs, await lowest_level(self._namespace)))
+            configs = merged_configs({}, for_level(configs, await self._context.features.broker_level()))
         return self._new(name, partitions, configs)
 
     def _new(self, name: str, partitions: int, configs: Configs) -> Topic:
@@ -350,7 +349,7 @@ class Topics:
         planned = await transact(self._tree, check)
         if planned.grown:
             try:
-                await exclude_old_brokers(self._namespace, "adding partitions", GROWTH_LEVEL, dry_run=dry_run)
+                await exclude_old_brokers(self._namespace, Feature.GROWING_STREAMS, dry_run=dry_run)
             except OldBrokerError as error:
                 raise InvalidPartitionsError(f"topic {name} is a single stream, and {error}") from None
             if not dry_run:
@@ -397,7 +396,7 @@ class Topics:
             return {name: changed}
 
         await self.adopt([name])
-        level, may_compact = await lowest_level(self._namespace), True
+        level, may_compact = await self._context.features.broker_level(), True
         planned = change(stored := await self.stored())[name]
         if planned.compacts and not stored[name].compacts:
             try:
@@ -429,7 +428,7 @@ class Topics:
         """Bar brokers of release 0.2.0, which lack compaction, from the cluster, and return True. If such a broker is
         running, warn and return False, so that the topic can still be used without compaction."""
         try:
-            await exclude_old_brokers(self._namespace, "compaction")
+            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
         except OldBrokerError as error:
             log.warning("topic %s keeps every record: %s, then run `bookkeeper topic enable-compaction`", name, error)
             return False
@@ -455,7 +454,7 @@ class Topics:
         for planned in change(await self.stored()).values():
             await self._check_compactable(planned)
         if topics:
-            await exclude_old_brokers(self._namespace, "compaction")
+            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
             await self.update(change)
         for topic in topics:
             await self.finish(topic.name)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from ..features import Feature
 from ..policies.compaction import CompactionPolicy
 from ..policies.writing import WritePolicy
 from ..retention import policies
@@ -97,7 +98,7 @@ def config_warnings(topic: Topic) -> Iterator[str]:
 def largest_record(frame: int, level: int) -> int:
     """Return the size limit of a stored record, given the ledger client's `nettyMaxFrameSizeBytes` and the lowest
     feature level of the running brokers, which must all be able to read it."""
-    largest = LARGEST_RECORD if level else LARGEST_RECORD_AT_LEVEL_0
+    largest = LARGEST_RECORD if Feature.LARGE_RECORDS.suits_brokers(level) else LARGEST_RECORD_AT_LEVEL_0
     return min(largest, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
 
 

@@ -27,9 +27,6 @@ MIN_ITERATIONS, MAX_ITERATIONS = 4096, 16_384
 MAX_NAME = MAX_SALT = 1000
 MAX_BYTES = 700_000
 
-CREDENTIALS_LEVEL = 2
-"""The feature level from which brokers accept stored credentials."""
-
 
 class InvalidCredentialError(TopicError, InvalidArgumentError):
     """A user name, salt or iteration count is invalid."""

@@ -1,7 +1,7 @@
 """Lists that can grow large, of which a change writes only the affected rows' buckets (spec broker §2.7).
 
 etcd keeps every version of a record for some time, so rewriting a whole list costs space quadratic in its length.
-Releases up to 0.4.0 read only whole lists, so a list is split only where `formats_upgraded` holds.
+Releases up to 0.4.0 read only whole lists, so a list is split only where `Feature.LISTS_IN_PARTS` is allowed.
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...errors import StreamMetadataError
-from ...metadata.format_level import LISTS_IN_PARTS, read_format_level
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, Write
 from ...record_format import RecordFormat, Style
+from ..features import Feature
 from ..operations import Streams
-from .members import FORMATS_LEVEL, old_brokers
 from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
 from .tables import Rows, decode_table, encode_table
 from .topic import DIRECTORY
@@ -29,19 +28,6 @@ T = TypeVar("T")
 
 Keyed = Mapping[Any, Any]
 """Rows by a key that JSON can encode."""
-
-
-async def formats_upgraded(namespace: Streams) -> bool:
-    """Return whether a namespace may use the formats that releases up to 0.4.0 cannot read.
-
-    The form of its topic list decides, which a backup preserves. Until there is one, the cluster's level does.
-    """
-    node = await namespace.context.tree.get(f"{namespace.path}/{DIRECTORY}/topics", fresh=True)
-    if node is not None and node.data:
-        return is_head(node.data)
-    store = namespace.context.client.context.driver
-    level = await read_format_level(store.tree, await store.cluster_directory())
-    return level >= LISTS_IN_PARTS and not await old_brokers(namespace, FORMATS_LEVEL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +201,7 @@ class SharedList(ABC, Generic[T]):
 
     async def encoded(self, old: Contents[T], value: T) -> Contents[T]:
         """Return the contents that replace `old` to store a value."""
-        if old.split or await formats_upgraded(self._namespace):
+        if old.split or await self._namespace.context.features.allows(Feature.LISTS_IN_PARTS):
             return self._in_parts(old, value)
         return Contents(value, self._encode(value))
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ...errors import StreamConflictError, StreamMetadataError
 from ...metadata.tree import Node, RecordTree
 from ...record_format import RecordFormat, Style
+from ..features import HEAD
 
 BUCKETS = 64
 READ_ATTEMPTS = 100
@@ -40,7 +41,7 @@ _HEAD = RecordFormat(_Head, "head of the list", Style.COMPACT, StreamMetadataErr
 
 def is_head(data: bytes) -> bool:
     """Return whether a list's record is the head of parts, as opposed to the whole list."""
-    return data.startswith(b'{"v":3,"parts":')
+    return data.startswith(HEAD)
 
 
 def encode_head(parts: Parts) -> bytes:

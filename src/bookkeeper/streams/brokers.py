@@ -1,0 +1,95 @@
+"""The registrations of a namespace's running brokers (spec broker §6.1). They decide which formats streams may use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ..errors import StreamMetadataError
+from ..metadata.tree import RecordTree
+from ..record_format import RecordFormat
+from .names.paths import KAFKA
+
+SEQUENCE_DIGITS = 10
+
+RELEASES = "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
+"""The earlier releases, by the feature level that their brokers register."""
+
+LEVEL = len(RELEASES)
+"""The feature level of this release."""
+
+FENCES = {level: f"this-namespace-needs-a-release-after-{RELEASES[level - 1]}" for level in range(1, 5)}
+"""For a feature level: an empty record among the registrations. Brokers below that level cannot parse it, so they fail
+to start, and print its name."""
+
+
+class Endpoint(NamedTuple):
+    """The address that a broker advertises for one listener."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+class Node(NamedTuple):
+    """A running broker."""
+
+    id: int
+    endpoints: dict[str, Endpoint]
+    """By listener name."""
+    path: str = ""
+    """Its ephemeral record."""
+    level: int = 0
+    """The feature level of its release (`features`)."""
+    acls: bool = False
+    """Whether it enforces ACLs."""
+    tls: list[str] | None = None
+    """The names of its listeners with TLS. Unknown below level 3."""
+
+    @property
+    def address(self) -> str:
+        """The `HOST:PORT` of the broker's first listener."""
+        return str(next(iter(self.endpoints.values())))
+
+    def encode(self) -> bytes:
+        return _FORMAT.encode(self)
+
+
+_FORMAT = RecordFormat(
+    Node, "broker registration", error=StreamMetadataError, optional=["level", "acls", "tls"], transient=["path"]
+)
+
+
+def age_rank(path: str) -> str:
+    """Return a sort key that puts older broker registrations first."""
+    return path[-SEQUENCE_DIGITS:]
+
+
+def brokers_directory(namespace: str) -> str:
+    return f"{namespace}/{KAFKA}/brokers"
+
+
+async def registered_brokers(
+    tree: RecordTree, namespace: str, known: Mapping[int, Node] | None = None
+) -> dict[int, Node]:
+    """Return the running brokers by node id, oldest first. `known` is an earlier result, which saves reads.
+
+    If an id is registered twice, the older registration wins, unless both have the same address, as after a restart.
+    """
+    directory = brokers_directory(namespace)
+    listing = await tree.children(directory, fresh=True)
+    names = sorted(listing.names if listing else (), key=age_rank)
+    paths = [f"{directory}/{name}" for name in names if name not in FENCES.values()]
+    nodes = {node.path: node for node in (known or {}).values()}
+    unknown = [path for path in paths if path not in nodes]
+    for path, record in zip(unknown, await tree.get_many(unknown), strict=True):
+        if record is not None:
+            nodes[path] = _FORMAT.decode(record.data, path, path=path)
+    brokers: dict[int, Node] = {}
+    for node in filter(None, map(nodes.get, paths)):
+        if brokers.get(node.id, node).endpoints == node.endpoints:
+            brokers.pop(node.id, None)
+            brokers[node.id] = node
+    return brokers
