@@ -23,7 +23,6 @@ from bookkeeper.errors import (
     NamespaceNotEmptyError,
     NotOwnerError,
     ServiceUnavailable,
-    StreamConflictError,
     StreamExistsError,
     StreamMetadataError,
     StreamNotFoundError,
@@ -193,11 +192,7 @@ async def test_stream_settings_override_the_namespaces(place: Place) -> None:
     await q.put({"ensemble": 5, "a key of later": [1]}, stream="team/a")
     assert await p.effective("team/a") == {"retention": "none", "ensemble": 5, "a key of later": [1]}
     assert await p.effective("team/b") == {"retention": "none", "ensemble": 3}
-    found = await p.get()
-    assert found is not None
-    await q.put({"ensemble": 2}, expected=found.version)
-    with pytest.raises(StreamConflictError):
-        await p.put({"ensemble": 1}, expected=found.version)
+    await q.put({"ensemble": 2})
     assert await p.effective("team/b") == {"ensemble": 2}
     assert [name async for name in (await place.logs()).names(recursive=True)] == []
 

@@ -10,11 +10,11 @@ from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.autorecovery import manual
 from bookkeeper.errors import IllegalOpError, LockError, StreamConflictError, StreamNotFoundError
 from bookkeeper.metadata.api import ANY
+from bookkeeper.metadata.transactions import TreeTransaction
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.clock import ClusterClock
 from bookkeeper.streams.names.logs import Logs
-from bookkeeper.streams.names.namespaces import NamespaceSettings
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.segments.ledgers import StreamLedgers
@@ -84,7 +84,7 @@ def test_a_policy_is_not_left_for_the_next_stream_of_its_name(slow):
         store = partial(namespace.set_policy, StreamPolicy(EXPIRING), "events")
         delete, rename = partial(namespace.delete, "events"), partial(namespace.rename, "events", "old")
         if slow == "policy":
-            with before(NamespaceSettings, "for_update", delete), suppress(StreamConflictError):
+            with before(TreeTransaction, "commit", delete), suppress(StreamConflictError):
                 await store()
         else:
             with before(Logs, slow, store), suppress(LockError):

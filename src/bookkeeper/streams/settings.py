@@ -6,20 +6,21 @@ Nothing is cached. Settings can be read for a stream that does not exist, which 
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
-from ..metadata.tree import Check, Operation, RecordTree
+from ..metadata.transactions import TreeTransaction, transact
+from ..metadata.tree import RecordTree
 from .errors import SchemaError
 from .features import Feature, older_brokers
 from .formats.keyed import Codec
 from .formats.label import StreamLabel
 from .names.logs import LogRecords, Logs
-from .names.namespaces import NamespaceSettings, Stamped
+from .names.namespaces import NamespaceSettings, Stamped, decode_settings, encode_settings, settings_path
 from .policies.compaction import CompactionPolicy, MergingPolicy
 from .retention.choice import RetentionPolicy
 from .retention.mark import load_mark
@@ -37,8 +38,7 @@ from .retention.policies import (
 from .rows.schema import SCHEMA, StreamSchema
 from .rows.types import DataType
 
-MAX_ATTEMPTS = 100
-
+Settings = Mapping[str, Any]
 SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
 
 
@@ -65,35 +65,47 @@ class SettingsRecord:
         """Return the stored policy, without inherited values."""
         return decode_policy(await self.own(), self._name)
 
-    async def guard(self) -> list[Operation]:
-        """Return the preconditions for a transaction that changes these settings. The base class has none."""
-        return []
+    async def _guard(self) -> str | None:
+        """Return the path of a record without which these settings must not be written."""
+        return None
 
-    async def update(self, change: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> None:
-        """Change the stored settings by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
-        guard = await self.guard()
-        found = await self._records.for_update(self._stream)
-        if (changed := change(found.value)) != found.value:
-            await self._records.put(changed, stream=self._stream, expected=found.version, guard=guard)
+    async def _change(self, change: Callable[[Settings], Awaitable[Settings]]) -> None:
+        async def store(tx: TreeTransaction) -> None:
+            await tx.prefetch(filter(None, [guard, path]))
+            if guard is not None and await tx.get(guard) is None:
+                raise StreamConflictError(f"stream {self._name} was deleted or renamed concurrently")
+            if (changed := await change(own := decode_settings(await tx.get(path), path))) != own:
+                tx.put(path, encode_settings(changed))
+
+        guard, path = await self._guard(), settings_path(self._namespace, self._stream)
+        await transact(self._tree, store)
+
+    async def update(self, change: Callable[[Settings], Settings]) -> None:
+        """Change the stored settings atomically. Raises `StreamNotFoundError`, `StreamConflictError`."""
+
+        async def changed(own: Settings) -> Settings:
+            return change(own)
+
+        await self._change(changed)
 
     async def set_policy(self, policy: StreamPolicy, *, sets_retention: bool = True) -> None:
         """Replace the stored policy. With `sets_retention`, a topic's partition stops inheriting retention limits.
 
         Raises `StreamNotFoundError`, `StreamConflictError`, and `StreamMetadataError` for an invalid policy.
         """
-        guard = await self.guard()
-        found = await self._records.for_update(self._stream)
+
+        async def changed(own: Settings) -> Settings:
+            encoded = encode_policy(policy, own)
+            if sets_retention:
+                encoded.pop(INHERITING, None)
+            decode_policy(encoded, self._name)  # an invalid stored policy would keep every writer out
+            if policy.compaction is not None and any(encoded.get(key) != own.get(key) for key in (CODEC, COMPACTION)):
+                await self._check_compaction(policy)
+            return encoded
+
         if policy.compaction is not None and policy.retention is None:
             policy = replace(policy, retention=RetentionPolicy())  # a namespace's limits would delete the last values
-        encoded = encode_policy(policy, found.value)
-        if sets_retention:
-            encoded.pop(INHERITING, None)
-        decode_policy(encoded, self._name)  # an invalid stored policy would keep every writer out
-        if policy.compaction is not None and any(
-            encoded.get(each) != found.value.get(each) for each in (CODEC, COMPACTION)
-        ):
-            await self._check_compaction(policy)
-        await self._records.put(encoded, stream=self._stream, expected=found.version, guard=guard)
+        await self._change(changed)
 
     async def older_brokers(self, feature: Feature) -> list[int]:
         """Return the node ids of the namespace's registered brokers that lack a feature."""
@@ -126,9 +138,9 @@ class StreamSettings(SettingsRecord):
         self._paths = logs.paths(name)
         super().__init__(tree, self._paths.namespace, self._paths.name)
 
-    async def guard(self) -> list[Operation]:
-        """Return operations that make a transaction fail once the stream is deleted or renamed."""
-        return [Check((await load_mark(self._tree, self._paths)).path)]
+    async def _guard(self) -> str:
+        """The truncation mark goes when the stream is deleted or renamed."""
+        return (await load_mark(self._tree, self._paths)).path
 
     async def policy(self) -> StreamPolicy:
         """Return the effective policy: the stream's own over the namespace's."""
@@ -205,16 +217,17 @@ class StreamSettings(SettingsRecord):
         `row` is a struct type that lists columns. An empty stream without a schema gets exactly those columns. Raises
         `SchemaError`, `StreamNotFoundError`, `StreamConflictError`.
         """
+
+        async def store(tx: TreeTransaction) -> StreamSchema:
+            own = decode_settings(await tx.get(path := settings_path(self._namespace, self._name)), path)
+            schema = await self._changed_schema(row, change)
+            if own.get(SCHEMA) != (stored := schema.to_json()):
+                tx.put(path, encode_settings({**own, SCHEMA: stored}))
+            return schema
+
         self._check_writable()
         await self._logs.load(self._name)
-        for _ in range(MAX_ATTEMPTS):
-            found = await self._records.for_update(self._name)
-            schema = await self._changed_schema(row, change)
-            with suppress(StreamConflictError):
-                if found.value.get(SCHEMA) != (stored := schema.to_json()):
-                    await self._records.put({**found.value, SCHEMA: stored}, stream=self._name, expected=found.version)
-                return schema
-        raise StreamConflictError(f"the schema of stream {self._name} has too many concurrent changes; try again")
+        return await transact(self._tree, store)
 
     async def _changed_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:
         used = await self._logs.max_segment(self._name)  # first: a typed stream gets its schema before its segments

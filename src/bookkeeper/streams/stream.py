@@ -271,12 +271,7 @@ class Stream:
             if await self.may_be_compacted(or_merged=True):
                 await leftovers.fence(lock.member.path)
             await self._logs.delete(
-                self.name,
-                lock.member,
-                ledger_of=ledger_of,
-                delete_ledger=delete_ledger,
-                before=clear,
-                also=await NamespaceSettings(context.tree, context.path).removal(self.name),
+                self.name, lock.member, ledger_of=ledger_of, delete_ledger=delete_ledger, before=clear
             )
         finally:
             await lock.release()
@@ -471,10 +466,9 @@ async def rename_stream(
                 f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
-        settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
         was_used = await is_retired(context.tree, target)
         await prepare(context, source.name, target.name)
-        await context.logs.rename(old, new, lock.member, settings)
+        await context.logs.rename(old, new, lock.member)
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
             renamed = await Stream.load(context, new)
             is_same = [*(await renamed.segments.listed(NEWEST))[-1:]] == [*newest[-1:]]  # else their segments tell

@@ -9,17 +9,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from urllib.parse import unquote
+from functools import partial
 
-from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused
+from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused, StreamConflictError
 from ..metadata.identity import RESTORING
-from ..metadata.tree import Delete, RecordTree, parent_of
+from ..metadata.transactions import TreeTransaction, transact
+from ..metadata.tree import Delete, RecordTree
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .features import Feature
-from .names.directories import delete_each, drop_name, drop_unused_names, while_absent
-from .names.namespaces import settings_path
-from .names.paths import LogPaths
+from .names.directories import delete_each, drop_name, drop_unused_names
+from .names.paths import SIDE_RECORDS, LogPaths, SideRecord
 from .names.retired import fold_retired
 from .publishing.removal import drop_unused_sinks
 
@@ -94,16 +94,16 @@ async def _drop_late_subscribers(context: NamespaceContext, names: Sequence[str]
 
 
 async def _drop_side_records(context: NamespaceContext, used: set[str]) -> None:
-    """Delete the settings, truncation marks and offload indexes of names without a stream. `used` saves reads."""
-    tree, sample = context.tree, LogPaths(context.path, "-")
-    settings = parent_of(settings_path(context.path, sample.name))
-    for directory in settings, parent_of(sample.truncation(0)), parent_of(sample.offload(0)):
-        for path in await _children(tree, directory):
-            key = path.removeprefix(f"{directory}/")
-            if (name := unquote(key if directory == settings else key.rpartition(".")[0])) in used:
-                continue
-            with suppress(RecordRefused, InvalidStreamNameError):
-                if guard := await while_absent(tree, context.path, [context.logs.paths(name).root]):
-                    # Only an offload index has children. Its key names a life, which has ended for good.
-                    await delete_each(tree, [*map(Delete, await _children(tree, path))])
-                    await tree.commit([*guard, Delete(path)])
+    """Delete the side records of names without a stream. `used` saves reads."""
+
+    async def drop(kind: SideRecord, path: str, root: str, tx: TreeTransaction) -> None:
+        if await tx.get(root) is None:
+            if kind.has_children:  # its name has a life, which has ended for good
+                await delete_each(context.tree, [*map(Delete, await _children(context.tree, path))])
+            tx.delete(path)
+
+    for kind in SIDE_RECORDS:
+        for path in await _children(context.tree, f"{context.path}/{kind.directory}"):
+            if (name := kind.stream_of(path.rpartition("/")[2])) not in used:
+                with suppress(StreamConflictError, InvalidStreamNameError):
+                    await transact(context.tree, partial(drop, kind, path, context.logs.paths(name).root))

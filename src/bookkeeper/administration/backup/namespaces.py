@@ -33,9 +33,8 @@ from ...metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ...streams.formats.binding import HEAD, Binding, decode_binding
 from ...streams.names.discovery import find_namespaces, is_bound, is_stream_root, list_children
 from ...streams.names.federation import PARTS
-from ...streams.names.namespaces import settings_path
 from ...streams.names.naming import is_reserved
-from ...streams.names.paths import IDENTIFIER, RENAMING, TRANSACTIONS, LogPaths
+from ...streams.names.paths import IDENTIFIER, RENAMING, SIDE_RECORDS, TRANSACTIONS, LogPaths
 from ...streams.publishing.marker import State as PublishState
 from ...streams.publishing.marker import decode_marker
 from ...streams.publishing.staging import SINKS
@@ -48,10 +47,10 @@ from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_
 ROUNDS = 5
 """How often a backup catches up with changes. Those that it then lacks count as made after the backup."""
 
-_CHILDLESS = re.compile(
-    rf"/({re.escape(INTENTS)}|(\.retired|\.retention|\.config/streams|\.(offload|receipts)/[^/]+)/[^/]+)$"
-)
-_NAMED_BY_ID = re.compile(r"(?P<home>.*)/\.(?:retention|offload)/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
+_LEAVES = "|".join(re.escape(each.directory) + "/[^/]+" * each.has_children for each in SIDE_RECORDS)
+_BY_LIFE = "|".join(re.escape(each.directory) for each in SIDE_RECORDS if each.by_life)
+_CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.receipts/[^/]+|{_LEAVES})/[^/]+)$")
+_NAMED_BY_ID = re.compile(rf"(?P<home>.*)/(?:{_BY_LIFE})/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
 
 
 async def select_namespaces(
@@ -254,17 +253,17 @@ class _NamespaceCopy:
         """Read the nodes that concern no single stream, and those that deleted streams have left behind."""
         taken = {self._topics, parts_directory(self._topics), self._sinks}
         for root, stream in self._streams.items():
-            paths, life = stream.paths, stream.nodes[root].write_id
-            taken |= {paths.truncation(life), paths.offload(life), settings_path(self._path, paths.name)}
+            taken.update(stream.paths.side_records(stream.nodes[root].write_id))
 
         def wanted(path: str) -> bool:
             return path not in taken and (parent_of(path) != self._path or self._is_shared(path))
 
-        nodes, settings = await _read_below(self._tree, [self._path], wanted), parent_of(settings_path(self._path, "-"))
-        names = {path: unquote(path.rpartition("/")[2]) for path in nodes if parent_of(path) == settings}
-        owners = {LogPaths(self._path, name).root: path for path, name in names.items()}
-        for root in await read_nodes(self._tree, owners):  # a new stream of that name must not inherit them
-            del nodes[owners[root]]
+        nodes = await _read_below(self._tree, [self._path], wanted)
+        for kind in (each for each in SIDE_RECORDS if not each.by_life):
+            found = [path for path in nodes if parent_of(path) == f"{self._path}/{kind.directory}"]
+            owners = {LogPaths(self._path, kind.stream_of(path.rpartition("/")[2])).root: path for path in found}
+            for root in await read_nodes(self._tree, owners):  # a new stream of that name must not inherit them
+                del nodes[owners[root]]
         for path in [
             path for path in nodes if parent_of(path) == parent_of(self._topics) and is_head(nodes[path].data)
         ]:

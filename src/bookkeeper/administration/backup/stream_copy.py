@@ -18,9 +18,8 @@ from ...metadata.formats.backup import BackupError
 from ...metadata.tree import Node, RecordTree
 from ...metadata.walking import AT_ONCE, gather_bounded
 from ...streams.formats.segment import Truncation, decode_segment
-from ...streams.names.namespaces import settings_path
 from ...streams.names.pages import is_page
-from ...streams.names.paths import COMPLETED, RENAMING, LogPaths
+from ...streams.names.paths import COMPLETED, RENAMING, SIDE_RECORDS, LogPaths
 
 ATTEMPTS = 1000
 
@@ -86,15 +85,13 @@ class StreamCopy:
         segments = await self._cached(listed)
         if len(segments) < len(listed):  # the cache may have older ones that are gone too
             segments = {path: segments[path] for path in await child_paths(tree, paths.segments) if path in segments}
-        leaves = {paths.segments, paths.subscribers, paths.lock, paths.read_lock}
-        leaves |= {paths.max_txid, paths.version, paths.allocation, paths.topic, paths.reused, paths.producers}
+        leaves = {*paths.fixed}.difference(paths.directories)
+        leaves |= {paths.segments, paths.subscribers, paths.lock, paths.read_lock}
         below = await self._below([path for path in own if path not in leaves])
-        index = paths.offload(root.write_id)
-        outside = await read_nodes(
-            tree, [paths.truncation(root.write_id), settings_path(paths.namespace, paths.name), index]
-        )
-        if index in outside:
-            outside |= await self._cached(await child_paths(tree, index))
+        outside = await read_nodes(tree, sides := paths.side_records(root.write_id))
+        for kind, path in zip(SIDE_RECORDS, sides, strict=True):
+            if kind.has_children and path in outside:
+                outside |= await self._cached(await child_paths(tree, path))
         if ledger_ids := open_ledgers({path: node.data for path, node in segments.items()}):
             await self._on_open(ledger_ids)
         nodes = {paths.root: root} | own | segments | below | outside

@@ -168,9 +168,8 @@ class Cluster:
         leader is of an older release, and would refuse the epoch."""
         level = node.level if (node := self.brokers.get(topic.leaders[partition])) else self._level
         if self._assignment.latest < 0:
-            return (
-                -1 if self.epoch > LAST_INITIAL_BLOCK and not Feature.RECORD_EPOCHS.suits_brokers(level) else self.epoch
-            )
+            is_accepted = self.epoch <= LAST_INITIAL_BLOCK or Feature.RECORD_EPOCHS.suits_brokers(level)
+            return self.epoch if is_accepted else -1
         if self._have(Feature.PARTITION_EPOCHS):
             return self._assignment.epoch_of(topic, partition)
         return self._assignment.latest if Feature.RISING_EPOCHS.suits_brokers(level) else -1

@@ -15,7 +15,7 @@ in exactly one stream. The last moves the rest and clears the mark. Calling `ren
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from ...errors import (
@@ -39,7 +39,9 @@ from .paths import (
     INPROGRESS,
     LAYOUT_VERSION,
     RENAMING,
+    SIDE_RECORDS,
     LogPaths,
+    SideRecord,
     check_layout,
     parse_allocation,
     parse_max_segment,
@@ -50,6 +52,8 @@ from .retired import is_retired, shows_retired
 MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200
 MAX_LISTINGS = 100
+
+_LEAVES = [kind for kind in SIDE_RECORDS if not kind.has_children]
 
 DeleteLedger = Callable[[int], Awaitable[object]]
 """Deletes a ledger if it exists."""
@@ -191,13 +195,12 @@ class Logs:
         ledger_of: Callable[[bytes], int],
         delete_ledger: DeleteLedger,
         before: Callable[[int], Awaitable[object]] | None = None,
-        also: Sequence[Operation] = (),
     ) -> None:
         """Delete a stream and its ledgers while holding its write lock. Raises `StreamNotFoundError`, `LockError`.
 
         Each ledger is deleted before its segment's metadata, so a failed call leaks no ledger and can be repeated. A
         stream that another client is using stays intact. The callback `before` receives the stream's unique id before
-        anything is deleted. The operations in `also` commit in the final transaction.
+        anything is deleted. It must delete the side records that have children.
         """
         records = await self.load(name)
         paths = records.paths
@@ -215,7 +218,7 @@ class Logs:
                 await self._tree.commit([Check(lock.path), Delete(path)])
             if records.allocation.value is not None:
                 await delete_ledger(records.allocation.value)
-            await self._tree.commit([*await self._removal(paths, lock), *also])
+            await self._tree.commit(await self._removal(paths, lock))
         except (RecordNotEmpty, NoSuchRecord) as error:
             raise LockError(f"stream {paths.name} is in use: {error}") from None
         await drop_name(self._tree, paths)
@@ -225,11 +228,11 @@ class Logs:
         if records.max_segment.value and not records.retired:
             await self._tree.make(records.paths.retired)
 
-    async def rename(self, old: str, new: str, lock: EphemeralNode, also: Sequence[Operation] = ()) -> None:
-        """Rename a stream, keeping its subscribers. The caller must hold the stream's write lock. `also` lists extra
-        metadata operations for the rename's final transaction. Raises `StreamNotFoundError`, `StreamExistsError`,
-        `LockError`."""
+    async def rename(self, old: str, new: str, lock: EphemeralNode) -> None:
+        """Rename a stream, keeping its subscribers and settings. The caller must hold the stream's write lock. Raises
+        `StreamNotFoundError`, `StreamExistsError`, `LockError`."""
         source, target = self.paths(old), self.paths(new)
+        also = await self._side_moves(source, target)
         intent = RENAMING + f"{source.name} {target.name}".encode()
         version = await self._tree.get(source.version, fresh=True)
         try:
@@ -258,7 +261,8 @@ class Logs:
         if name_reused and source.reused not in dict(records):
             await self._tree.make(source.reused)
             records = await self._unused(source, lock)
-        changes: list[Operation] = [await self._end_of_truncation(source, records)]
+        ending = await self._side_records(source, records[0][1].write_id, (kind for kind in _LEAVES if kind.by_life))
+        changes: list[Operation] = [*map(Delete, ending)]
         whole = [*changes, *_moves(source, target, records), *also]
         if self._tree.limits.fits([*map(Create, above), *whole]):
             await self._commit_below(above, whole)
@@ -327,17 +331,27 @@ class Logs:
         removal = [
             Delete(path) if path.startswith(moving) else Delete(path, node.version) for path, node in records[::-1]
         ]
-        return [*removal, await self._end_of_truncation(paths, records)]
+        return [*removal, *map(Delete, await self._side_records(paths, records[0][1].write_id))]
 
-    async def _end_of_truncation(self, paths: LogPaths, records: Sequence[tuple[str, Node]]) -> Operation:
-        """Return the operation that deletes a stream's stored truncation position, so that running truncations fail.
+    async def _side_records(self, paths: LogPaths, life: int, kinds: Iterable[SideRecord] = _LEAVES) -> list[str]:
+        """Return the paths of a stream's side records, for the transaction that ends it, and create the missing ones.
 
-        If the position's metadata node is missing, it is created first. Otherwise a client could create the node just
-        before the stream is deleted, and then truncate a new stream that reuses the deleted stream's name.
+        Otherwise a client could create one just before that transaction, and leave it to the next stream of that name.
         """
-        mark = paths.truncation(records[0][1].write_id)
-        await self._tree.make(mark)
-        return Delete(mark)
+        found = [kind.path(paths.namespace, paths.name, life) for kind in kinds]
+        for path in found:
+            await self._tree.make(path)
+        return found
+
+    async def _side_moves(self, source: LogPaths, target: LogPaths) -> list[Operation]:
+        """Return the operations that move the side records which follow a stream's name."""
+        moves: list[Operation] = []
+        kinds = [kind for kind in _LEAVES if not kind.by_life]
+        for kind, old in zip(kinds, await self._side_records(source, 0, kinds), strict=True):
+            node, leftover = await self._tree.get_fresh([old, new := kind.path(target.namespace, target.name)])
+            moves += [] if leftover is None else [Delete(new)]
+            moves += [] if node is None else [Create(new, node.data), Delete(old, node.version)]
+        return moves
 
     async def _below(self, paths: LogPaths) -> list[tuple[str, Node]] | None:
         """Read all of a stream's metadata nodes, parents first. Return None if a segment's node has vanished since it

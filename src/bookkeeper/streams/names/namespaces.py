@@ -9,7 +9,7 @@ the namespace's. This module interprets neither bindings nor settings.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
@@ -17,14 +17,11 @@ from ...errors import (
     NamespaceExistsError,
     NamespaceNotBoundError,
     NamespaceNotEmptyError,
-    NoSuchRecord,
-    RecordChanged,
-    RecordExists,
-    StreamConflictError,
     StreamMetadataError,
 )
-from ...metadata.api import Version, Versioned
-from ...metadata.tree import Create, Delete, Node, Operation, RecordTree, Write, parent_of
+from ...metadata.api import Versioned
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Delete, Node, RecordTree, Write, parent_of
 from ...record_format import RecordFormat, Style
 from .naming import is_reserved
 from .paths import SETTINGS
@@ -50,18 +47,13 @@ class Bound(NamedTuple):
 async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = False) -> None:
     """Create a namespace by storing the address of its BookKeeper cluster at `path`. Raises `NamespaceExistsError` if a
     different address is stored there, unless `replace` is set."""
-    while True:
-        await tree.make(path)
-        node = await tree.get(path, fresh=True)
-        if node is None:
-            continue  # removed by another client just now
-        if node.data and node.data != binding and not replace:
+
+    async def store(tx: TreeTransaction) -> None:
+        if (node := await tx.get(path)) and node.data and node.data != binding and not replace:
             raise NamespaceExistsError(f"a namespace already exists at {path}")
-        try:
-            await tree.write(path, binding, node.version)
-            return
-        except (RecordChanged, NoSuchRecord):
-            continue
+        tx.put(path, binding)
+
+    await transact(tree, store)
 
 
 async def resolve(tree: RecordTree, path: str) -> Bound:
@@ -138,52 +130,13 @@ class NamespaceSettings:
         (defaults, _), (own, _) = await self.stamped(None, stream)
         return defaults | own
 
-    async def put(
-        self,
-        settings: Mapping[str, Any],
-        *,
-        stream: str | None = None,
-        expected: Version | None = None,
-        guard: Sequence[Operation] = (),
-    ) -> Version:
-        """Store the settings of the namespace or a stream, and return their new version. If an `expected` version is
-        given, raise `StreamConflictError` unless it matches and the checks in `guard` pass."""
-        path = self._path(stream)
-        data = _FORMAT.encode(dict(settings))
-        while True:
-            try:
-                if expected is not None:
-                    return (await self._tree.commit([*guard, Write(path, data, expected)]))[path]
-                await self._tree.make(parent_of(path))
-                if await self._tree.get(path) is None:
-                    return await self._tree.create(path, data)
-                return await self._tree.write(path, data)
-            except (RecordChanged, NoSuchRecord, RecordExists) as error:
-                if expected is not None:
-                    raise StreamConflictError(f"the settings at {path} were changed concurrently: {error}") from None
+    async def put(self, settings: Mapping[str, Any], *, stream: str | None = None) -> None:
+        """Replace the settings of the namespace or a stream, even if they are unreadable."""
 
-    async def for_update(self, stream: str | None = None) -> Versioned[dict[str, Any]]:
-        """Read settings with their version, creating an empty record if needed so that any write can be conditional."""
-        path = self._path(stream)
-        await self._tree.make(path)
-        node = await self._tree.get(path, fresh=True)
-        if node is None:
-            raise StreamConflictError(f"the settings at {path} were deleted concurrently")
-        return Versioned(_FORMAT.decode(node.data, path) if node.data else {}, node.version)
+        async def put(tx: TreeTransaction) -> None:
+            tx.put(self._path(stream), encode_settings(settings))
 
-    async def move(self, old: str, new: str) -> list[Operation]:
-        """Return the operations that move a stream's settings along with a rename."""
-        source, target = self._path(old), self._path(new)
-        await self._tree.make(source)  # so that settings stored meanwhile are not left for the name's next stream
-        node, leftover = await self._tree.get(source, fresh=True), await self._tree.get(target)
-        changes: list[Operation] = [] if leftover is None else [Delete(target)]
-        return changes if node is None else [*changes, Create(target, node.data), Delete(source, node.version)]
-
-    async def removal(self, stream: str) -> list[Operation]:
-        """Return the operations that delete a stream's settings along with the stream."""
-        path = self._path(stream)
-        await self._tree.make(path)  # as in `move`
-        return [Delete(path)]
+        await transact(self._tree, put)
 
     async def watch(self, stream: str | None = None) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the stored settings, now and after each change. Missing ones are empty, and malformed ones skipped."""

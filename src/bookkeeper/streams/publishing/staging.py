@@ -22,7 +22,8 @@ from urllib.parse import quote
 from pydantic import SkipValidation
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
-from ...metadata.tree import Check, Create, RecordTree, Write, parent_of
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
 from ...metadata.versions import Version
 from ...record_format import RecordFormat, Style
 from ..errors import StagingLostError
@@ -94,7 +95,10 @@ def encode_run(run: Run) -> bytes:
 
 async def load_run(tree: RecordTree, path: str) -> Run:
     """Read a staging run's metadata. Raises `StagingLostError` if there is none, `StreamMetadataError`."""
-    node = await tree.get(path, fresh=True)
+    return _decode_run(path, await tree.get(path, fresh=True))
+
+
+def _decode_run(path: str, node: Node | None) -> Run:
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
     with _FORMAT.decoding(node.data, path, path=path, version=node.version) as run:
@@ -128,9 +132,12 @@ async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: st
 
 async def open_run(tree: RecordTree, path: str) -> Run:
     """Return the metadata of a staged write. Raises `StagingLostError` if it was already committed or abandoned."""
-    run = await load_run(tree, path)
+    return _if_open(await load_run(tree, path))
+
+
+def _if_open(run: Run) -> Run:
     if run.state is not RunState.OPEN:
-        raise StagingLostError(f"run {path} is {run.state}: it can no longer be extended or published")
+        raise StagingLostError(f"run {run.path} is {run.state}: it can no longer be extended or published")
     return run
 
 
@@ -149,13 +156,9 @@ async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
     """Record that a staged write is alive, unless that was done in the last `after_ms`. Raises `StagingLostError`."""
-    for _ in range(MAX_ATTEMPTS):
-        run = await open_run(tree, path)
-        if now_ms - run.time < after_ms:
-            return
-        try:
-            await tree.write(path, encode_run(replace(run, time=now_ms)), run.version)
-            return
-        except (RecordChanged, NoSuchRecord):
-            continue
-    raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
+
+    async def store(tx: TreeTransaction) -> None:
+        if now_ms - (run := _if_open(_decode_run(path, await tx.get(path)))).time >= after_ms:
+            tx.put(path, encode_run(replace(run, time=now_ms)))
+
+    await transact(tree, store)

@@ -10,14 +10,16 @@ import json
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from urllib.parse import unquote
 
-from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
+from ...errors import StreamMetadataError
+from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, RecordTree
 from ..context import NamespaceContext
 from ..features import Feature
 from .marker import Marker, decode_marker, encode_marker
-from .staging import MAX_ATTEMPTS, SINKS, sink_path
+from .staging import SINKS, sink_path
 
 MAX_BYTES = 2000
 """The limit on a marker's targets, which every batch writes again."""
@@ -54,19 +56,17 @@ async def sink_records(tree: RecordTree, namespace: str) -> dict[str, Node]:
 
 async def follow_rename(context: NamespaceContext, old: str, new: str) -> None:
     """Add a stream's new name to its sinks' targets. Call this before the rename, while holding the stream's lock."""
-    tree, namespace = context.tree, context.path
 
-    async def update(path: str, node: Node | None) -> None:
-        for _ in range(MAX_ATTEMPTS):
-            marker = decode_marker(node.data, path) if node and node.data else None
-            if node is None or marker is None or not covers(marker.targets or (), old):
-                return
-            with suppress(RecordChanged, NoSuchRecord):
-                await tree.write(path, encode_marker(replace(marker, targets=extended(marker, [new]))), node.version)
-                return
-            node = await tree.get(path, fresh=True)
-        raise StreamConflictError(f"the record {path} has too many concurrent changes; try again")
-
-    for sink, found in (await sink_records(tree, namespace)).items():
+    def extend(path: str, node: Node | None) -> bytes | None:
         with suppress(StreamMetadataError):  # maintenance keeps an unreadable marker
-            await update(sink_path(namespace, sink), found)
+            if node and node.data and covers((marker := decode_marker(node.data, path)).targets or (), old):
+                return encode_marker(replace(marker, targets=extended(marker, [new])))
+        return None
+
+    async def update(path: str, tx: TreeTransaction) -> None:
+        if (data := extend(path, await tx.get(path))) is not None:
+            tx.put(path, data)
+
+    for sink, found in (await sink_records(context.tree, context.path)).items():
+        if extend(path := sink_path(context.path, sink), found) is not None:
+            await transact(context.tree, partial(update, path))

@@ -7,7 +7,8 @@ from contextlib import aclosing, suppress
 from itertools import chain, islice
 from typing import NamedTuple
 
-from ....errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError, StreamNotFoundError
+from ....errors import NoSuchRecord, StreamMetadataError, StreamNotFoundError
+from ....metadata.transactions import TreeTransaction, transact
 from ....record_format import RecordFormat, Style
 from ...formats.segment import PRODUCER_STATE
 from ...formats.transactions import Participant, Transaction, TransactionKey
@@ -18,7 +19,6 @@ from ...reading.decisions import ALL_OFFSETS
 from ...stream import Stream
 from ..catalog import Topics
 
-MAX_ATTEMPTS = 100
 RANGES_AT_ONCE = 10_000
 
 Span = tuple[int, int]
@@ -86,16 +86,12 @@ class Aborts:
         return Abort(notice, record.token, [each for each in notice.participants if each not in done])
 
     async def report(self, abort: Abort, done: Sequence[tuple[Participant, Span]]) -> None:
-        path = self.path(abort.transaction.key)
-        for _ in range(MAX_ATTEMPTS):
-            node = await self._tree.get(path, fresh=True)
-            if node is None or (record := _FORMAT.decode(node.data, path)).token != abort.token:
-                return
-            with suppress(RecordChanged, NoSuchRecord):
-                rows = dict(done) | dict(record.done)
-                await self._tree.write(path, _FORMAT.encode(_Record(abort.token, [*rows.items()])), node.version)
-                return
-        raise StreamConflictError(f"{path} has too many concurrent changes; try again")
+        async def add(tx: TreeTransaction) -> None:
+            node = await tx.get(path := self.path(abort.transaction.key))
+            if node is not None and (record := _FORMAT.decode(node.data, path)).token == abort.token:
+                tx.put(path, _FORMAT.encode(_Record(abort.token, [*(dict(done) | dict(record.done)).items()])))
+
+        await transact(self._tree, add)
 
 
 async def stream_of(namespace: Streams, catalog: Topics, partition: Participant) -> Stream | None:
