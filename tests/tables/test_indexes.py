@@ -7,9 +7,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from bookkeeper.spark.jobs.tables import index_format, indexes
+from bookkeeper.spark.jobs.tables import index_format, indexes, layout, source
 from bookkeeper.spark.jobs.tables.index_format import IndexBuilder, IndexReader, KeyRanges, hashes_of, ranges_of
 from bookkeeper.spark.jobs.tables.keys import Keys, raw_identities
+from bookkeeper.spark.jobs.tables.updates import Updating
 from tests.support.scale import scaled
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, rows
@@ -65,13 +66,15 @@ def test_a_widened_random_key_is_found_without_decoding_the_others(delta, monkey
     assert updates == "copy-on-write" or len(blocks) == 2
 
 
-def test_a_key_is_found_although_the_registry_gains_or_loses_its_schema(delta):
+@pytest.mark.parametrize("shards", [1, 16])
+def test_a_key_is_found_although_the_registry_gains_or_loses_its_schema(delta, shard, shards):
+    shard(shards)
     with SchemaRegistry() as registry:
-        for n, schemas in enumerate([[], [{"schema": '"long"'}], []]):
+        for n, schemas in enumerate([[], [{"schema": '"long"'}], [{"schema": '"long"'}], []]):
             registry.schemas[:] = schemas
-            delta.send((b"\0\0\0\0\1\2", {"n": n}))
+            delta.send(*((b"\0\0\0\0\1%c" % (2 * key), {"n": n}) for key in range(20)))
             delta.run(mode="latest", registry=registry.url)
-            assert delta.rows("n") == [(n,)]
+            assert delta.rows("n") == [(n,)] * 20
 
 
 def damage(dice, files):
@@ -84,7 +87,8 @@ def damage(dice, files):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, scaled(5, 40)))
-def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, monkeypatch, seed):
+def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, monkeypatch, shard, seed):
+    shard(1 + seed % 3)
     dice, last, hash_array = random.Random(seed), {}, index_format.hash_array
     indexes._sample_hash()  # it is cached for other tests
     monkeypatch.setattr(index_format, "hash_array", lambda *a, **k: hash_array(*a, **k) << np.uint64(60))
@@ -103,3 +107,19 @@ def test_damage_collisions_and_the_owners_rewrites_change_no_result(pipeline, mo
         elif n == 3:
             roll_back(pipeline, versions[0])
         damage(dice, sorted(pipeline.table.glob("_bookkeeper/keys/*"), key=lambda file: file.stat().st_size))
+
+
+@pytest.mark.parametrize(
+    ("cores", "options", "batches"), [(1, {}, 12), (16, {}, 1), (16, {"maxBytesPerTrigger": 4000}, 12)]
+)
+def test_a_backlogs_batch_grows_with_the_cores_unless_it_has_a_limit(
+    delta, shard, monkeypatch, cores, options, batches
+):
+    shard(cores)
+    monkeypatch.setattr(source, "BATCH_BYTES", 4000)
+    monkeypatch.setattr(layout, "FILE_BYTES", 4000)
+    for n in range(24):
+        delta.send((str(n % 20), {"n": n, "text": "x" * 1100}))
+    resolved = calls(monkeypatch, Updating, "resolve")
+    assert delta.run(mode="latest", **options).batches == batches
+    assert (len(resolved), sorted(delta.rows("n"))) == (batches * cores, [(n,) for n in range(4, 24)])

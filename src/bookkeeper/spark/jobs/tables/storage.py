@@ -9,7 +9,8 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from ...files import make_directory, make_durable, open_files
+from ...files import locate, make_directory, make_durable, open_files
+from . import azure
 
 
 class Storage:
@@ -27,7 +28,8 @@ class Storage:
 
     def _connect(self, location: str) -> tuple[fs.FileSystem, str]:
         if self.properties is None:
-            return open_files(location)
+            place = locate(location)
+            return azure.open_files(place) if place.scheme in azure.SCHEMES else open_files(location)
         from pyiceberg.io.pyarrow import PyArrowFileIO
 
         io = PyArrowFileIO(dict(self.properties))
@@ -39,6 +41,10 @@ class Storage:
             return self._connect(path)
         files, root = self._opened = self._opened or self._connect(self.location)
         return files, f"{root}/{path}"
+
+    @property
+    def is_local(self) -> bool:
+        return bool(self.locate("")[0].type_name == "local")
 
     def relative(self, uri: str) -> str:
         """Return the path of a file, whichever way another program has spelled the table's location."""
@@ -58,7 +64,8 @@ class Storage:
     @contextmanager
     def create(self, path: str, *, durable: bool = True) -> Iterator[pa.NativeFile]:
         files, full = self.locate(path)
-        make_directory(files, full.rpartition("/")[0])
+        if files.type_name != "abfs":  # a blob needs no parent
+            make_directory(files, full.rpartition("/")[0])
         with files.open_output_stream(full) as sink:
             yield sink
         if durable:
@@ -75,11 +82,11 @@ class Storage:
         files, full = self.locate(path)
         return files.get_file_info(full)
 
-    def listing(self, folder: str) -> dict[str, float]:
-        """Return the files of a folder, with their modification times."""
-        files, full = self.locate(folder)
-        found = files.get_file_info(fs.FileSelector(full, allow_not_found=True))
-        return {f"{folder}/{file.base_name}": file.mtime_ns / 1e9 for file in found if file.is_file}
+    def listing(self, folder: str, *, recursive: bool = False) -> dict[str, float]:
+        """Return the files of a folder, with their modification times. The table's own folder is ""."""
+        files, root = self.locate("")
+        found = files.get_file_info(fs.FileSelector((root + folder).rstrip("/"), True, recursive))
+        return {file.path[len(root) :]: file.mtime_ns / 1e9 for file in found if file.is_file}
 
     def delete(self, paths: Iterable[str]) -> None:
         """Delete files, except those outside the folder, which another table may share."""
