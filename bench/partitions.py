@@ -32,6 +32,7 @@ def _ours(system: System, workload: str, run: Run) -> Figures:
     with tempfile.TemporaryDirectory(prefix="data-", dir=run.options.directory) as root, ExitStack() as stack:
         nodes = SecureNodes(stack, system, Path(root))
         asyncio.run(nodes.start())
+        nodes.command("acl", "add", "--principal=User:*", "--operation=Delete", "--topic=*", "--conf", "native.profile")
         servers = {kind: nodes.pids(kind) for kind in ("broker", "bookie", "etcd", "node")}
         figures = _run_client(nodes.client, workload, Path(root), run, servers)
         lost = sum(machine.output().count(LOST_REGISTRATION) for machine in nodes.machines)
