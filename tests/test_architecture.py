@@ -37,18 +37,21 @@ LAYERS: dict[str, int] = {
     "autorecovery": 4,
     "settings": 4,
     "streams": 4,
-    "doctor": 5,
-    "peers": 5,
-    "processes": 5,
-    "spark": 5,
-    "administration": 6,
-    "http_api": 7,
-    "sync": 7,
-    "console": 8,
-    "node": 8,
-    "broker": 8,
-    "testing": 9,
-    "cli": 9,
+    "topics": 5,
+    "restoring": 6,
+    "namespace": 7,
+    "doctor": 8,
+    "peers": 8,
+    "processes": 8,
+    "spark": 8,
+    "administration": 9,
+    "http_api": 10,
+    "sync": 10,
+    "console": 11,
+    "node": 11,
+    "broker": 11,
+    "testing": 12,
+    "cli": 12,
 }
 """A package imports only from lower layers. The packages of layer 0 may also import each other."""
 
@@ -88,6 +91,12 @@ PRIVATE_USES_ALLOWED = {
     # Streams need operations that the ledger client does not offer to applications.
     "streams/segments/ledgers.py": "_check_open _create_writer _metadata",
     "streams/reading/lost.py": "_context _digest",
+    # The commands and restores need operations that streams and topics do not offer to applications.
+    "namespace/tools/management.py": "_delete _for_query",
+    "namespace/tools/outline.py": "_newest",
+    "namespace/tools/policy_changes.py": "_set_policy",
+    "restoring/removal.py": "_below",
+    "restoring/topics.py": "_changes _register",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
     # Likewise, this one is grpclib's.
@@ -192,6 +201,7 @@ def test_imports_go_down_the_layers(modules):
     upward = [
         f"{module.path}:{line} imports {'.'.join(name)}"
         for module in modules
+        if module.path != "streams/__init__.py"  # it names `Namespace` for type checkers, and loads it on first use
         for line, name in module.imports
         if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, package_of(*name))
     ]
@@ -204,15 +214,9 @@ def test_the_manual_lists_the_same_layers():
     assert listed == {name: layer for name, layer in LAYERS.items() if layer}
 
 
-def test_only_the_entry_points_of_streams_import_topics(modules):
-    inside = [module for module in modules if module.top == "streams"]
-    users = {module.name[2] for module in inside for _, name in module.imports if name[1:3] == ("streams", "topics")}
-    assert users == {"topics", "namespace", "restoring", "tools"}
-
-
-def test_the_broker_imports_only_topics_and_formats_from_streams(modules):
+def test_the_broker_imports_only_formats_and_shared_state_from_streams(modules):
     names = [name for module in modules if module.top == "broker" for _, name in module.imports]
-    allowed = {"topics", "formats", "dlsn", "context", "features"}
+    allowed = {"formats", "dlsn", "context", "features"}
     assert {name[2] for name in names if name[1:2] == ("streams",)} <= allowed
 
 
@@ -294,7 +298,7 @@ READ_INTERFACES = {
 
 
 def test_the_broker_and_spark_leave_reading_to_the_cursor(modules):
-    """The broker reaches it through `streams.topics.partition_reader`."""
+    """The broker reaches it through `topics.partition_reader`."""
     for folder, allowed in READ_INTERFACES.items():
         names = [name for module in modules if module.path.startswith(folder) for _, name in module.imports]
         inner = [name[2:4] for name in names if name[:2] == ("bookkeeper", "streams")]

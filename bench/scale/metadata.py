@@ -18,7 +18,7 @@ from bookkeeper.runtime.ports import HOST, free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.streams.topics import Topic, Topics
-from bookkeeper.streams.topics.rolling import with_rolling
+from bookkeeper.topics.rolling import with_rolling
 
 from ..results import Figures
 from ..run import Run

@@ -130,9 +130,9 @@ if TYPE_CHECKING:
     from .streams.formats.keyed import Codec as Codec, KeyedRecord as KeyedRecord
     from .streams.segments.ledgers import Replication as Replication
     from .streams.maintenance import Maintained as Maintained
-    from .streams.namespace import Namespace as Namespace
+    from .namespace.namespace import Namespace as Namespace
     from .streams.operations import Position as Position, StreamInfo as StreamInfo
-    from .streams.opening import open_namespace as open_namespace
+    from .namespace.opening import open_namespace as open_namespace
     from .streams.segments.orphans import Orphans as Orphans
     from .streams.policies.writing import Visibility as Visibility, WritePolicy as WritePolicy
     from .streams.publishing.collecting import Collected as Collected
@@ -150,13 +150,13 @@ if TYPE_CHECKING:
     from .streams.retention.policies import StreamPolicy as StreamPolicy
     from .streams.retention.truncation import Retained as Retained
     from .streams.rows.schema import StreamSchema as StreamSchema
-    from .streams.topics.access_admin import AclAdmin as AclAdmin, StoredUser as StoredUser, UserAdmin as UserAdmin
-    from .streams.topics.acls import InvalidAclError as InvalidAclError
-    from .streams.topics.consumer import TopicRecord as TopicRecord
-    from .streams.topics.producer import Produced as Produced
-    from .streams.topics.producer import TopicProducer as TopicProducer
-    from .streams.topics.credentials import InvalidCredentialError as InvalidCredentialError
-    from .streams.topics.errors import (
+    from .topics.access_admin import AclAdmin as AclAdmin, StoredUser as StoredUser, UserAdmin as UserAdmin
+    from .topics.acls import InvalidAclError as InvalidAclError
+    from .topics.consumer import TopicRecord as TopicRecord
+    from .topics.producer import Produced as Produced
+    from .topics.producer import TopicProducer as TopicProducer
+    from .topics.credentials import InvalidCredentialError as InvalidCredentialError
+    from .topics.errors import (
         GroupNotFoundError as GroupNotFoundError,
         InvalidPartitionsError as InvalidPartitionsError,
         InvalidTopicConfigError as InvalidTopicConfigError,
@@ -167,16 +167,16 @@ if TYPE_CHECKING:
         TopicLimitError as TopicLimitError,
         TopicNotFoundError as TopicNotFoundError,
     )
-    from .streams.topics.transactions.admin import (
+    from .topics.transactions.admin import (
         TransactionAdmin as TransactionAdmin,
         TransactionInfo as TransactionInfo,
     )
-    from .streams.topics.group_admin import (
+    from .topics.group_admin import (
         GroupAdmin as GroupAdmin,
         GroupInfo as GroupInfo,
         GroupSummary as GroupSummary,
     )
-    from .streams.topics.topic_admin import (
+    from .topics.topic_admin import (
         PartitionInfo as PartitionInfo,
         TopicAdmin as TopicAdmin,
         TopicInfo as TopicInfo,
@@ -218,9 +218,9 @@ _LAZY = {
     "streams.formats.keyed": "Codec KeyedRecord",
     "streams.segments.ledgers": "Replication",
     "streams.maintenance": "Maintained",
-    "streams.namespace": "Namespace",
+    "namespace.namespace": "Namespace",
     "streams.operations": "Position StreamInfo",
-    "streams.opening": "open_namespace",
+    "namespace.opening": "open_namespace",
     "streams.segments.orphans": "Orphans",
     "streams.policies.writing": "Visibility WritePolicy",
     "streams.publishing.collecting": "Collected",
@@ -238,18 +238,18 @@ _LAZY = {
     "streams.retention.policies": "StreamPolicy",
     "streams.retention.truncation": "Retained",
     "streams.rows.schema": "StreamSchema",
-    "streams.topics.access_admin": "AclAdmin StoredUser UserAdmin",
-    "streams.topics.acls": "InvalidAclError",
-    "streams.topics.consumer": "TopicRecord",
-    "streams.topics.producer": "Produced TopicProducer",
-    "streams.topics.credentials": "InvalidCredentialError",
-    "streams.topics.errors": (
+    "topics.access_admin": "AclAdmin StoredUser UserAdmin",
+    "topics.acls": "InvalidAclError",
+    "topics.consumer": "TopicRecord",
+    "topics.producer": "Produced TopicProducer",
+    "topics.credentials": "InvalidCredentialError",
+    "topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
         "TopicError TopicExistsError TopicLimitError TopicNotFoundError"
     ),
-    "streams.topics.group_admin": "GroupAdmin GroupInfo GroupSummary",
-    "streams.topics.transactions.admin": "TransactionAdmin TransactionInfo",
-    "streams.topics.topic_admin": "PartitionInfo TopicAdmin TopicInfo",
+    "topics.group_admin": "GroupAdmin GroupInfo GroupSummary",
+    "topics.transactions.admin": "TransactionAdmin TransactionInfo",
+    "topics.topic_admin": "PartitionInfo TopicAdmin TopicInfo",
     "streams.writing.writer": "StreamWriter",
     "types": "BookieId DigestType LedgerState WriteFlag",
     "version": "__version__",

@@ -7,7 +7,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.metadata.format_level import mark_new_cluster
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
-from bookkeeper.streams.topics.upgrade import upgrade_namespace
+from bookkeeper.topics.upgrade import upgrade_namespace
 
 from .cluster import BROKER
 from .history import DAY_MS, IN_LEDGERS, PARTITIONS, SINKS, STREAMS

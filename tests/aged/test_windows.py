@@ -15,7 +15,7 @@ from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.names import windows
 from bookkeeper.streams.reading.starts import SequenceId, TxId
-from bookkeeper.streams.topics.offsets import stream_offsets
+from bookkeeper.topics.offsets import stream_offsets
 from bookkeeper.web.messages import Request
 
 from .broker_apis import log_dirs, partition, started, topic_of

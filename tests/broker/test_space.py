@@ -13,8 +13,8 @@ from bookkeeper import EARLIEST
 from bookkeeper.doctor.namespaces import holders, space
 from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.metadata.bookie_records import DiskReport
-from bookkeeper.streams.topics.usage import Usage
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.usage import Usage
 from tests.support.small_disks import NOTICING, full_disks
 from tests.support.waiting import wait_until
 

@@ -22,10 +22,10 @@ from bookkeeper.errors import (
     StreamStateError,
 )
 from bookkeeper.metadata.tree import Operation, Written
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, TransmitError, TruncatedError
 from bookkeeper.streams.names.segments import paging_threshold
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, TxId
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy

@@ -11,8 +11,8 @@ import pytest
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.errors import IncorrectParameterError, NotOwnerError, RecordTooLarge, StreamNotFoundError
 from bookkeeper.metadata.tree import RecordTree, TransactionLimits
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.errors import EndOfStreamError, EpochConflictError, StagingLostError, TxidOrderError
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import PublishKey
 from bookkeeper.streams.publishing.publisher import Published

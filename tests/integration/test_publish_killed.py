@@ -18,8 +18,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper.metadata import LedgerMetadata, open_driver
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import PublishKey, State

@@ -38,9 +38,9 @@ from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.formats.visibility import ALL_VISIBLE, Visibility
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.transactions.restoring import complete_notices
-from bookkeeper.streams.topics.transactions.stable import StableOffset
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.transactions.restoring import complete_notices
+from bookkeeper.topics.transactions.stable import StableOffset
 from tests.support import sink, tables
 from tests.unit.spark.test_compacted import plan, rows
 

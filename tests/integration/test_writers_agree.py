@@ -31,9 +31,9 @@ from bookkeeper import (
     StreamPolicy,
 )
 from bookkeeper.cli.app import app
-from bookkeeper.streams.topics import admission
-from bookkeeper.streams.topics.config_table import Effect, names_for
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics import admission
+from bookkeeper.topics.config_table import Effect, names_for
 from tests.support import sink
 
 pytestmark = pytest.mark.slow

@@ -24,7 +24,7 @@ from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaReco
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.entry import encode_entry
 from bookkeeper.streams.topics import Topics
-from bookkeeper.streams.topics.upgrade import upgrade_namespace
+from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.interop.conftest import PATIENCE, MakeCluster
 from tests.interop.support.cluster import Cluster
 from tests.interop.support.peer import JavaSession, Refused

@@ -3,7 +3,7 @@
 import pytest
 
 from bookkeeper.streams.formats.transactions import Transaction
-from bookkeeper.streams.topics.transactions import rules
+from bookkeeper.topics.transactions import rules
 
 from . import transactions
 from .transactions import explore, script

@@ -6,8 +6,8 @@ The decisions are the real ones of `rules`. The model supplies the log, the lagg
 from typing import NamedTuple
 
 from bookkeeper.streams.formats.transactions import Participant, State, Transaction
-from bookkeeper.streams.topics.transactions import rules
-from bookkeeper.streams.topics.transactions.rules import Activity, Producer, Reason, Refused
+from bookkeeper.topics.transactions import rules
+from bookkeeper.topics.transactions.rules import Activity, Producer, Reason, Refused
 
 PARTITIONS = (Participant("t", "id", 0), Participant("t", "id", 1))
 

@@ -9,7 +9,7 @@ from bookkeeper.broker.partitions import appender, partition, producers
 from bookkeeper.metadata.transactions import TreeTransaction
 from bookkeeper.streams.producer_state import StoredProducers
 from bookkeeper.streams.segments.ledgers import StreamLedgers
-from bookkeeper.streams.topics import lists
+from bookkeeper.topics import lists
 from tests.simulation.topic_races import Case, run_case
 from tests.unit.broker import test_producers as scripts
 

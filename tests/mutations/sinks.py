@@ -11,11 +11,11 @@ import pytest
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.tree import Delete
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.simulation.workloads.presets import exactly_once
 from bookkeeper.spark.writing import committing, tasks
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing import publisher, staged
 from bookkeeper.streams.publishing.collecting import Collector
 from bookkeeper.streams.publishing.drafts import SegmentDraft

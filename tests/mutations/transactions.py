@@ -4,9 +4,9 @@ from bookkeeper.broker.groups.coordinator import Coordinator
 from bookkeeper.streams.compaction.source import Source
 from bookkeeper.streams.reading import extents
 from bookkeeper.streams.reading.decisions import Decisions
-from bookkeeper.streams.topics.transactions import coordinator, losses, rules
-from bookkeeper.streams.topics.transactions.carried import CarriedAborts
-from bookkeeper.streams.topics.transactions.stable import StableOffset
+from bookkeeper.topics.transactions import coordinator, losses, rules
+from bookkeeper.topics.transactions.carried import CarriedAborts
+from bookkeeper.topics.transactions.stable import StableOffset
 from tests.unit.broker import test_restored_transactions as restored
 
 from .registry import mutation, returning

@@ -12,7 +12,7 @@ import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.features import Feature
 from bookkeeper.streams.topics import OldBrokerError
-from bookkeeper.streams.topics.upgrade import lists_of
+from bookkeeper.topics.upgrade import lists_of
 from tests.broker.kills import COMMAND, Program
 
 from .operated import command

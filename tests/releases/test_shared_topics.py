@@ -15,9 +15,9 @@ from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.names.paths import SIDE_RECORDS
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
-from bookkeeper.streams.topics.requests import NewTopic, TopicRequests
-from bookkeeper.streams.topics.topic import described_topic
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.requests import NewTopic, TopicRequests
+from bookkeeper.topics.topic import described_topic
 from tests.support.scale import scaled
 
 from .record import extract

@@ -15,8 +15,8 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.segment import Truncation
-from bookkeeper.streams.topics.groups import replay
 from bookkeeper.testing.cluster import free_port
+from bookkeeper.topics.groups import replay
 from tests.unit.broker.test_transactions import send
 
 from .record import extract

@@ -15,7 +15,7 @@ import pytest
 
 from bookkeeper import NotFoundError, NotOwnerError, UnsafeOperationError
 from bookkeeper.broker.errors import Code
-from bookkeeper.streams.topics.group_admin import GroupAdmin
+from bookkeeper.topics.group_admin import GroupAdmin
 from tests.support.scale import scaled
 from tests.unit.broker.rig import simulated
 from tests.unit.broker.test_groups import Member, form

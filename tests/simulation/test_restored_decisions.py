@@ -18,7 +18,7 @@ from bookkeeper.streams.segments.receipts import RECEIPT_KEY, Receipt
 from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.streams.topics import Topics
 from bookkeeper.streams.topics.acls import Acl, Acls, Operation, Permission, ResourceType
-from bookkeeper.streams.topics.credentials import Credentials
+from bookkeeper.topics.credentials import Credentials
 
 from .test_roll_forward import GC_SECONDS, Died, simulated
 

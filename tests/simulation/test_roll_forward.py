@@ -35,13 +35,13 @@ from bookkeeper.metadata.formats.backup import Header
 from bookkeeper.metadata.memory import MemoryDriver
 from bookkeeper.metadata.records.store import Table
 from bookkeeper.protocol.availability import decode_availability, encode_availability
+from bookkeeper.restoring.ledgers import HeldLedgers
 from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.publishing import publisher
-from bookkeeper.streams.restoring.ledgers import HeldLedgers
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.rows.ddl import parse_columns
 from bookkeeper.streams.segments import receipts

@@ -17,7 +17,7 @@ from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_ba
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.simulation.world.options import NetworkOptions, WorkerOptions, WorldOptions
-from bookkeeper.streams.topics.upgrade import upgrade_namespace
+from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.simulation.on_etcd import MEMBERS, play
 
 ROUND_TRIP = 0.02

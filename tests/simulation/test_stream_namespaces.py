@@ -8,10 +8,10 @@ from itertools import count
 import pytest
 
 from bookkeeper.errors import BookKeeperError
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import PATH, namespace_of
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 from tests.simulation.scenario import Scenario, play
 

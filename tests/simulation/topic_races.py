@@ -20,9 +20,9 @@ from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.names.paths import SIDE_RECORDS
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
-from bookkeeper.streams.topics import changes, deletions
-from bookkeeper.streams.topics.requests import NewTopic, TopicRequests
-from bookkeeper.streams.topics.topic import described_topic
+from bookkeeper.topics import changes, deletions
+from bookkeeper.topics.requests import NewTopic, TopicRequests
+from bookkeeper.topics.topic import described_topic
 
 from .scenario import play
 from .test_roll_forward import URI, Site

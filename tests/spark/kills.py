@@ -31,10 +31,10 @@ from pyspark.sql.functions import window
 
 import bookkeeper
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.launch import spark_session
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.writing.writer import StreamWriter
 from tests.support.long_streams import data_ledgers
 

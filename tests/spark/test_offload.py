@@ -12,11 +12,11 @@ from pyspark.sql import SparkSession
 
 import bookkeeper.spark
 from bookkeeper.errors import Unsupported
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.errors import ArchiveError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.retention.policies import StreamPolicy
 

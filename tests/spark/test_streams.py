@@ -22,8 +22,8 @@ from pyspark.sql.streaming import StreamingQuery
 import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper import Codec, CompactionPolicy, StreamPolicy
-from bookkeeper.streams.namespace import Namespace
-from bookkeeper.streams.opening import open_namespace
+from bookkeeper.namespace.namespace import Namespace
+from bookkeeper.namespace.opening import open_namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 from tests.support.waiting import wait_until
 

@@ -6,7 +6,7 @@ import pytest
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
-from bookkeeper.streams.namespace import Namespace
+from bookkeeper.namespace.namespace import Namespace
 
 from .support import LiveCluster
 from .test_streams import Streams, numbers

@@ -12,7 +12,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 import bookkeeper.spark
-from bookkeeper.streams.namespace import Namespace
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 
 from .support import LiveCluster

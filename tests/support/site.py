@@ -132,7 +132,7 @@ API = {
         "Topics and brokers",
         "For asyncio. [The broker's guide](../docs/operate/topics.md) has an example.",
         (
-            *defined_in("streams.topics"),
+            *defined_in("topics"),
             *(f"bookkeeper.streams.topics.{name}" for name in bookkeeper.streams.topics.__all__),
             "bookkeeper.broker.Broker",
         ),

@@ -19,8 +19,8 @@ from bookkeeper.record_format import RecordFormat, Style
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.publishing.marker import Marker, decode_marker, encode_marker
 from bookkeeper.streams.topics.acls import Acls
-from bookkeeper.streams.topics.credentials import Credentials
-from bookkeeper.streams.topics.tables import Table
+from bookkeeper.topics.credentials import Credentials
+from bookkeeper.topics.tables import Table
 
 from .test_stored_records import DIRECTORIES, B, driver, files, namespace  # noqa: F401
 

@@ -40,7 +40,7 @@ from bookkeeper.streams.names.paths import LogPaths
 from bookkeeper.streams.publishing import marker, staging
 from bookkeeper.streams.retention import mark, offloaded
 from bookkeeper.streams.segments.intents import Intent
-from bookkeeper.streams.topics import acls, credentials, lists, members, parts, tables, topic, topic_list
+from bookkeeper.topics import acls, credentials, lists, members, parts, tables, topic, topic_list
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster
 

@@ -6,8 +6,8 @@ from ..autorecovery.renames import Renamed
 from ..autorecovery.unrecoverable import Loss
 from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
-from ..streams.restoring.expiring import Expiring
-from ..streams.restoring.report import RestoredStream, RollForwardReport
+from ..restoring.expiring import Expiring
+from ..restoring.report import RestoredStream, RollForwardReport
 from .admin import Admin, connect_admin
 from .backup.files import BackupInfo, verify_backup
 from .backup.operations import RestorePlan, RestoreResult, ResumeGcPlan

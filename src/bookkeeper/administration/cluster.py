@@ -11,9 +11,9 @@ from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout
 from ..metadata.api import Mode
 from ..metadata.bookie_records import cluster_directory
 from ..metadata.format_level import create_cluster, raise_format_level, require_current_nodes
+from ..namespace.opening import open_namespace
 from ..streams.names.discovery import find_namespaces
-from ..streams.opening import open_namespace
-from ..streams.topics.upgrade import check_upgrade, upgrade_namespace
+from ..topics.upgrade import check_upgrade, upgrade_namespace
 from ..types import BookieId
 from .context import Operations, check_range, operation
 from .sanity import try_ledger

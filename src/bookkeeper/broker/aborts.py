@@ -10,9 +10,9 @@ from ..errors import BookKeeperError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.formats.transactions import GROUP, Participant, TransactionKey
-from ..streams.topics.groups import partition_of_group
-from ..streams.topics.topic import OFFSETS_TOPIC
-from ..streams.topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
+from ..topics.groups import partition_of_group
+from ..topics.topic import OFFSETS_TOPIC
+from ..topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
 from .cluster.membership import repeat
 from .groups.coordinator import Coordinators
 from .partitions.partition import Partitions, Shared

@@ -15,8 +15,8 @@ from ..config import StringList
 from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
 from ..settings.security import BROKER_PREFIX, intended_key
-from ..streams.topics.catalog import MAX_REPLICAS
 from ..tls_files import TlsFiles
+from ..topics.catalog import MAX_REPLICAS
 from .principals import MappingRules
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 from .. import EndOfStreamError
 from ..errors import BookKeeperError, ConfigurationError, NotEnoughBookiesError, StreamNotFoundError
-from ..streams.topics.errors import (
+from ..topics.errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
     InvalidTopicError,
@@ -14,7 +14,7 @@ from ..streams.topics.errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
-from ..streams.topics.transactions.rules import Reason, Refused
+from ..topics.transactions.rules import Reason, Refused
 
 MAX_MESSAGE_LENGTH = 2000
 

@@ -18,7 +18,7 @@ from ..metadata.tree import EphemeralNode
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..runtime.steps import one_by_one
-from ..streams.topics.reports import BrokerReport, BrokerReports
+from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
 from .cluster.membership import repeat
 from .groups.coordinator import Coordinators

@@ -11,8 +11,8 @@ from ..http_api.metrics.page import METRICS
 from ..http_api.metrics.process import process_metrics
 from ..runtime.steps import SMALL_STEP, one_by_one
 from ..security.tls import expiries
-from ..streams.topics.members import Endpoint
-from ..streams.topics.topic import OFFSETS_TOPIC
+from ..topics.members import Endpoint
+from ..topics.topic import OFFSETS_TOPIC
 from ..web.messages import Reply, Request, text
 from ..web.routes import Routes
 from ..web.server import AdminServer

@@ -13,8 +13,8 @@ from typing import Self
 from .. import Namespace
 from ..runtime import TaskScope
 from ..security.tls import TlsContext
-from ..streams.topics.members import Endpoint
-from ..streams.topics.transactions.following import NoticeFollower
+from ..topics.members import Endpoint
+from ..topics.transactions.following import NoticeFollower
 from .aborts import AbortWorker
 from .access.authorizer import Authorizer
 from .access.sasl import StoredUsers, Users

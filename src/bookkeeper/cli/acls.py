@@ -10,8 +10,8 @@ import typer
 
 from .. import InvalidAclError, Namespace
 from ..runtime import Runtime
-from ..streams.topics.access_admin import check_effective
-from ..streams.topics.acls import (
+from ..topics.access_admin import check_effective
+from ..topics.acls import (
     CLUSTER_NAME,
     WILDCARD,
     Acl,

@@ -14,15 +14,15 @@ import typer
 
 from .. import KeyedRecord, Namespace, OptionError
 from ..errors import BookKeeperError, IncorrectParameterError
+from ..namespace.tools.record_lines import topic_json_line
 from ..runtime import Runtime
 from ..spark.jobs.tables.display import Display, Shown
 from ..streams.formats.text import InputError
 from ..streams.reading.starts import FORMS, parse_start
-from ..streams.tools.record_lines import topic_json_line
-from ..streams.topics.consumer import TopicConsumer
-from ..streams.topics.producer import TopicProducer
-from ..streams.topics.topic import Topic
-from ..streams.topics.topic_admin import topic_not_found
+from ..topics.consumer import TopicConsumer
+from ..topics.producer import TopicProducer
+from ..topics.topic import Topic
+from ..topics.topic_admin import topic_not_found
 from .append import BadInput, Input, LineSource, TextInput, line_sources, report_end
 from .options import JsonOption
 from .output import EXIT_USAGE, counted, fail, failing_on, print_json, print_notice, printable

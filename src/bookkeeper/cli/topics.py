@@ -11,18 +11,18 @@ import typer
 
 from .. import Namespace, TopicError
 from ..errors import IncorrectParameterError, LockError, NotOwnerError
+from ..namespace.tools.management import topic_subscribers
+from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, main_settings, topic_acls
 from ..runtime import Runtime
-from ..streams.tools.management import topic_subscribers
-from ..streams.tools.topic_details import ACL_COLUMNS, Setting, main_settings, topic_acls
-from ..streams.topics.catalog import MAX_REPLICAS
-from ..streams.topics.configs import checked_configs, config_warnings
-from ..streams.topics.group_admin import GroupInfo, parse_reset_target
-from ..streams.topics.guards import warn_of_groups
-from ..streams.topics.members import Node
-from ..streams.topics.offsets import Progress
-from ..streams.topics.topic import Topic, check_topic_name
-from ..streams.topics.topic_admin import offline_partitions
-from ..streams.topics.usage import Usage, topic_usage
+from ..topics.catalog import MAX_REPLICAS
+from ..topics.configs import checked_configs, config_warnings
+from ..topics.group_admin import GroupInfo, parse_reset_target
+from ..topics.guards import warn_of_groups
+from ..topics.members import Node
+from ..topics.offsets import Progress
+from ..topics.topic import Topic, check_topic_name
+from ..topics.topic_admin import offline_partitions
+from ..topics.usage import Usage, topic_usage
 from .options import Commands, ForceOption, JsonOption
 from .output import (
     EXIT_USAGE,

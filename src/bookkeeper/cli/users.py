@@ -9,7 +9,7 @@ import typer
 
 from .. import InvalidCredentialError, Namespace
 from ..runtime import Runtime
-from ..streams.topics.credentials import MAX_ITERATIONS, MIN_ITERATIONS, check_name
+from ..topics.credentials import MAX_ITERATIONS, MIN_ITERATIONS, check_name
 from .options import Commands, ForceOption, JsonOption
 from .output import EXIT_USAGE, confirm, fail, failing_on, print_notice
 from .stream.common import NamespaceOptions, print_rows

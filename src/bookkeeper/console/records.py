@@ -9,14 +9,14 @@ from typing import Any
 
 from .. import CorruptEntryError, EndOfStreamError, Namespace, Record, SchemaError, StalePositionError, StreamReader
 from ..errors import IncorrectParameterError
+from ..namespace.tools.outline import start_before
+from ..namespace.tools.search import contains
 from ..runtime import Runtime
 from ..streams.dlsn import position_text
 from ..streams.reading.starts import CLOCK_TXIDS, parse_start, shown_time, start_of
 from ..streams.rows.values import to_json
 from ..streams.segments.tags import check_position
 from ..streams.stream import Stream
-from ..streams.tools.outline import start_before
-from ..streams.tools.search import contains
 from ..web.messages import BadBodyError
 from .previews import formatted, preview
 

@@ -14,7 +14,7 @@ from typing import Any
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, InvalidStreamNameError, NamespaceNotBoundError, NoSuchLedger, StreamNotFoundError
 from ..runtime import Runtime
-from ..streams.topics.errors import GroupNotFoundError, TopicNotFoundError
+from ..topics.errors import GroupNotFoundError, TopicNotFoundError
 from ..web.messages import JSON, BadBodyError, Handler, Reply, Request
 from ..web.security import secured_server
 from . import cluster, ledgers

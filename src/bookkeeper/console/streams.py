@@ -15,14 +15,14 @@ from typing import Any, TypeVar
 from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_namespace
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
 from ..metadata.walking import concurrently
+from ..namespace.tools.outline import Outline, outline, start_before
 from ..runtime import TaskScope
 from ..runtime.shielding import shielded
 from ..streams.dlsn import DLSN, position_text
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.stream import Stream
-from ..streams.tools.outline import Outline, outline, start_before
-from ..streams.topics.topic import OFFSETS_TOPIC
-from ..streams.topics.usage import Usage, namespace_usage
+from ..topics.topic import OFFSETS_TOPIC
+from ..topics.usage import Usage, namespace_usage
 from ..web.messages import BadBodyError, Request
 from . import records
 from .monitor import Monitor

@@ -12,8 +12,8 @@ from .. import Namespace, TopicRecord
 from ..runtime import Runtime
 from ..spark.jobs.tables.display import Display, Shown, can_decode
 from ..streams.reading.starts import CLOCK_TXIDS
-from ..streams.topics.consumer import TopicConsumer
-from ..streams.topics.topic import Topic
+from ..topics.consumer import TopicConsumer
+from ..topics.topic import Topic
 from ..web.messages import Request
 from .previews import formatted, preview
 from .records import MAX_HEADERS, PAGE_SIZE, SEARCH_BYTES, SEARCH_RECORDS, SEARCH_SECONDS, VALUE_BYTES

@@ -12,17 +12,17 @@ from typing import Any
 from .. import Namespace
 from ..errors import NamespaceNotBoundError
 from ..metadata.walking import concurrently
-from ..streams.tools.management import topic_subscribers
-from ..streams.tools.topic_details import main_settings, topic_acls
-from ..streams.topics.catalog import Topics
-from ..streams.topics.errors import GroupNotFoundError, TopicNotFoundError
-from ..streams.topics.group_admin import summarize_groups
-from ..streams.topics.groups import StoredGroup, read_groups
-from ..streams.topics.members import read_brokers
-from ..streams.topics.offsets import Progress, group_progress, partition_offsets, stream_offsets
-from ..streams.topics.topic import OFFSETS_TOPIC, Topic
-from ..streams.topics.transactions.blockages import find_blockages
-from ..streams.topics.usage import topic_usage
+from ..namespace.tools.management import topic_subscribers
+from ..namespace.tools.topic_details import main_settings, topic_acls
+from ..topics.catalog import Topics
+from ..topics.errors import GroupNotFoundError, TopicNotFoundError
+from ..topics.group_admin import summarize_groups
+from ..topics.groups import StoredGroup, read_groups
+from ..topics.members import read_brokers
+from ..topics.offsets import Progress, group_progress, partition_offsets, stream_offsets
+from ..topics.topic import OFFSETS_TOPIC, Topic
+from ..topics.transactions.blockages import find_blockages
+from ..topics.usage import topic_usage
 from ..web.messages import Request
 from . import topic_records
 from .monitor import Monitor

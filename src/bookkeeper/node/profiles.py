@@ -23,6 +23,7 @@ from ..metadata.bookie_records import cluster_directory
 from ..metadata.format_level import UPGRADE_COMMAND, read_format_level, require_current_nodes
 from ..metadata.members import HasNodes
 from ..metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
+from ..namespace.namespace import Namespace
 from ..record_format import RecordFormat
 from ..security.access import Role, utc_text
 from ..security.cluster_ca import CA_DAYS
@@ -30,9 +31,8 @@ from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
 from ..streams.features import Feature
 from ..streams.names.discovery import find_namespaces
-from ..streams.namespace import Namespace
-from ..streams.topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
-from ..streams.topics.members import read_brokers
+from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
+from ..topics.members import read_brokers
 from .ca_replacement import POLL_SECONDS, JoinedCluster
 from .defaults import DAY
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from pyspark.sql import SparkSession
 
-from ..streams.topics.catalog import Topics
-from ..streams.topics.topic import Origin, is_topic_name
+from ..topics.catalog import Topics
+from ..topics.topic import Origin, is_topic_name
 from .errors import OptionError
 from .session import namespace_session
 from .streaming.discovery import schemas_of

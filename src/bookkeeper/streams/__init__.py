@@ -10,11 +10,13 @@ The names needed to write and read are exported here. `bookkeeper` has them too,
 """
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
+from .moved import MovedModules
+
 if TYPE_CHECKING:
-    from .namespace import Namespace
-    from .opening import open_namespace
+    from .. import Namespace, open_namespace
     from .operations import Position
     from .reading.reader import StreamReader
     from .reading.records import Record
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
     from .writing.writer import StreamWriter
 
 __all__ = ["EARLIEST", "LATEST", "Namespace", "Position", "Record", "StreamReader", "StreamWriter", "open_namespace"]
+
+sys.meta_path.insert(0, MovedModules())
 
 
 def _load(name: str) -> Any:

@@ -44,13 +44,13 @@ from ..autorecovery.renames import Renamed
 from ..autorecovery.unrecoverable import Loss
 from ..metadata.api import BookieServiceInfo, CheckKind, Versioned
 from ..protocol.availability import Availability
+from ..restoring.report import RollForwardReport
 from ..streams.dlsn import DLSN
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.operations import Columns
 from ..streams.publishing.collecting import LOST_AFTER
 from ..streams.publishing.marker import Marker
 from ..streams.reading.starts import Start
-from ..streams.restoring.report import RollForwardReport
 from ..streams.segments.orphans import GRACE_SECONDS
 from . import LedgerAdvWriter, LedgerReader, LedgerWriter, StagedSegment, Staging, StreamReader, StreamWriter
 from .iterator import BlockingIterator

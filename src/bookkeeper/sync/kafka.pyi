@@ -7,13 +7,13 @@ from datetime import datetime
 from .. import GroupInfo, GroupSummary, Produced, StoredUser, TopicInfo, TopicRecord, TransactionInfo
 from ..client.arguments import Payload
 from ..streams.reading.starts import Start
-from ..streams.topics.acls import Acl, AclFilter
-from ..streams.topics.credentials import MIN_ITERATIONS
-from ..streams.topics.group_admin import ResetTarget
-from ..streams.topics.groups import TopicPartition
-from ..streams.topics.members import Node
-from ..streams.topics.topic import Configs, Topic
 from ..streams.writing.arguments import HeadersArgument
+from ..topics.acls import Acl, AclFilter
+from ..topics.credentials import MIN_ITERATIONS
+from ..topics.group_admin import ResetTarget
+from ..topics.groups import TopicPartition
+from ..topics.members import Node
+from ..topics.topic import Configs, Topic
 from . import TopicProducer
 from .iterator import BlockingIterator
 from .operations import Operations, Wrapper

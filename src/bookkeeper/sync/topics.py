@@ -9,7 +9,7 @@ from .. import KeyedRecord, Produced
 from .. import TopicProducer as AsyncTopicProducer
 from ..client.arguments import Payload
 from ..errors import BookKeeperError
-from ..streams.topics.producer import fields_of
+from ..topics.producer import fields_of
 from .blocking import ClosedAtExit
 from .kafka import TopicAdmin as TopicAdminCalls
 from .kafka import TopicProducerCalls

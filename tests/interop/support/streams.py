@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import bookkeeper
 from bookkeeper import Position, WritePolicy
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.errors import EndOfStreamError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.reading.reader import Record, StreamReader, TxId
 from bookkeeper.streams.writing.writer import StreamWriter
 from tests.interop.support.peer import JavaSession, Refused

@@ -17,7 +17,7 @@ from bookkeeper import (
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.streams.topics.acls import Acl, AclFilter, Operation, ResourceType
-from bookkeeper.streams.topics.group_admin import GroupAdmin
+from bookkeeper.topics.group_admin import GroupAdmin
 
 from .rig import simulated
 from .test_groups import Member, describe, form

@@ -63,7 +63,7 @@ def entries_read(monkeypatch):
         found.extend(entry.entry_id for entry in entries)
         return entries
 
-    monkeypatch.setattr("bookkeeper.streams.topics.partition_reader.read_spans", counted)
+    monkeypatch.setattr("bookkeeper.topics.partition_reader.read_spans", counted)
     return found
 
 
@@ -136,7 +136,7 @@ async def test_entries_read_ahead_need_no_bookie_and_expire(k, monkeypatch):
     await fill(k)
     await start_reading(k)
     with monkeypatch.context() as patch:
-        patch.setattr("bookkeeper.streams.topics.partition_reader.read_spans", fail)
+        patch.setattr("bookkeeper.topics.partition_reader.read_spans", fail)
         assert min((await k.client.fetch("t", 0, 20, size=4000))["records"]) == 20
     assert await k.values(start=30, size=4000) == events(30, 200)
     await start_reading(k)

@@ -11,7 +11,7 @@ from bookkeeper.broker.partitions.appender import load_producers
 from bookkeeper.client.store import Calls
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.streams.topics import InvalidTopicConfigError, OldBrokerError, Topic
-from bookkeeper.streams.topics.configs import config_warnings
+from bookkeeper.topics.configs import config_warnings
 from tests.support.waiting import until
 
 from .rig import simulated

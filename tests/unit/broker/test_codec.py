@@ -17,8 +17,8 @@ from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api, subscri
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats.records import decode_records
-from bookkeeper.streams.topics.admission import Admission
-from bookkeeper.streams.topics.topic import Topic
+from bookkeeper.topics.admission import Admission
+from bookkeeper.topics.topic import Topic
 from tests.support.scale import scaled
 
 CLASSES = {name: each for module in (admin, consumer, metadata, producer, sasl) for name, each in vars(module).items()}

@@ -13,7 +13,7 @@ from bookkeeper.errors import UnsafeOperationError
 from bookkeeper.metadata.format_level import raise_format_level
 from bookkeeper.simulation.workloads.broker.members import Member
 from bookkeeper.simulation.workloads.broker.requests import join_group
-from bookkeeper.streams.topics.group_members import Consumer
+from bookkeeper.topics.group_members import Consumer
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

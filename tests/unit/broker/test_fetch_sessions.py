@@ -10,7 +10,7 @@ from bookkeeper.broker.apis import fetch_sessions
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.partition import Partitions
 from bookkeeper.simulation.workloads.broker.client import decode_batches
-from bookkeeper.streams.topics.transactions.blockages import find_blockages
+from bookkeeper.topics.transactions.blockages import find_blockages
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

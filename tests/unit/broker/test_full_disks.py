@@ -8,7 +8,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.simulation.faults.disks import FULL, ONLY_RESERVE, leave_free
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.streams.topics.usage import stream_usage
+from bookkeeper.topics.usage import stream_usage
 
 from .rig import batch_of, simulated
 from .test_groups import Member, form

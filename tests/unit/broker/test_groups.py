@@ -8,7 +8,7 @@ import pytest
 from bookkeeper import StreamWriter
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import NotOwnerError
-from bookkeeper.streams.topics import groups, read_groups
+from bookkeeper.topics import groups, read_groups
 
 from .rig import simulated
 

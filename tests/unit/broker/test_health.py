@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper.doctor.namespaces.topics import topic_findings
 from bookkeeper.streams.topics import read_brokers
-from bookkeeper.streams.topics.reports import BrokerReports
+from bookkeeper.topics.reports import BrokerReports
 
 from .rig import CLIENT, batch_of, simulated
 

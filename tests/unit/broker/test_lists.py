@@ -13,13 +13,13 @@ from bookkeeper.administration.backup.namespaces import read_namespace, write_na
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.errors import ServiceUnavailable, StreamMetadataError
 from bookkeeper.streams.features import Feature
-from bookkeeper.streams.topics import Topic, TopicLimitError, Topics, topic_list
 from bookkeeper.streams.topics.acls import Acl, AclList, Acls, Operation, ResourceType
-from bookkeeper.streams.topics.credentials import Credential, Credentials
-from bookkeeper.streams.topics.growth import Growths
-from bookkeeper.streams.topics.lists import LargeTable
-from bookkeeper.streams.topics.parts import bucket_of, parts_directory
-from bookkeeper.streams.topics.upgrade import lists_of, upgrade_namespace
+from bookkeeper.topics import Topic, TopicLimitError, Topics, topic_list
+from bookkeeper.topics.credentials import Credential, Credentials
+from bookkeeper.topics.growth import Growths
+from bookkeeper.topics.lists import LargeTable
+from bookkeeper.topics.parts import bucket_of, parts_directory
+from bookkeeper.topics.upgrade import lists_of, upgrade_namespace
 from tests.support.formats import forget_format_level
 
 CONFIGS = {"cleanup.policy": "delete", "retention.ms": "604800000", "min.insync.replicas": "2"}

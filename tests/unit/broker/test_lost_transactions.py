@@ -7,7 +7,7 @@ import pytest
 from bookkeeper import Position
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.streams.topics.transactions import coordinator, losses
+from bookkeeper.topics.transactions import coordinator, losses
 
 from .rig import simulated
 from .test_restored_transactions import LOG, transact

@@ -4,7 +4,7 @@ import pytest
 
 from bookkeeper.streams.features import Feature
 from bookkeeper.streams.topics import OldBrokerError, read_brokers
-from bookkeeper.streams.topics.members import exclude_old_brokers
+from bookkeeper.topics.members import exclude_old_brokers
 
 from .rig import simulated
 

@@ -27,7 +27,7 @@ from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.configs import LARGEST_RECORD
+from bookkeeper.topics.configs import LARGEST_RECORD
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
 from tests.unit.streams.test_unfinished_roll import append, roll_without_completing

@@ -10,7 +10,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.client.readable import ReadableLedger
 from bookkeeper.errors import BookieUnavailableError
 from bookkeeper.streams.retention.mark import load_mark
-from bookkeeper.streams.topics.topic import State
+from bookkeeper.topics.topic import State
 
 from .rig import simulated
 from .test_partitions import delete_records

@@ -18,8 +18,8 @@ from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.groups import StoredGroup, encode_change, removal_change, replay, snapshot_change
-from bookkeeper.streams.topics.partition_writer import GroupLogWriter
+from bookkeeper.topics.groups import StoredGroup, encode_change, removal_change, replay, snapshot_change
+from bookkeeper.topics.partition_writer import GroupLogWriter
 
 from .rig import CLIENT, simulated
 from .test_transactions import end, fetched, producer, read, send

@@ -10,8 +10,8 @@ from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.cli.app import app
 from bookkeeper.cli.stream.common import NamespaceOptions
 from bookkeeper.client.store import Calls
+from bookkeeper.namespace.tools.policy_changes import DEFAULTS
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.tools.policy_changes import DEFAULTS
 
 from .rig import simulated
 from .test_topics import alter, configs_of

@@ -8,7 +8,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
-from bookkeeper.streams.topics import changes, deletions, topic_list
+from bookkeeper.topics import changes, deletions, topic_list
 
 from .rig import simulated
 from .test_restored_transactions import back_up, lose_store

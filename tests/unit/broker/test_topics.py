@@ -11,9 +11,9 @@ from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.segments.ledgers import StreamLedgers
-from bookkeeper.streams.topics import Topic, TopicExistsError, Topics, catalog, partition_offsets, topic_list
-from bookkeeper.streams.topics.changes import TopicChanges
-from bookkeeper.streams.topics.topic import State
+from bookkeeper.topics import Topic, TopicExistsError, Topics, catalog, partition_offsets, topic_list
+from bookkeeper.topics.changes import TopicChanges
+from bookkeeper.topics.topic import State
 
 from .rig import simulated
 

@@ -8,7 +8,7 @@ from bookkeeper.broker.cluster.membership import Cluster
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
-from bookkeeper.streams.topics.partition_writer import GroupLogWriter
+from bookkeeper.topics.partition_writer import GroupLogWriter
 
 from .rig import CLIENT, simulated
 

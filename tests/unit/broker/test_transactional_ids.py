@@ -6,8 +6,8 @@ import pytest
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
-from bookkeeper.streams.topics.groups import encode_change, replay
-from bookkeeper.streams.topics.transactions import coordinator
+from bookkeeper.topics.groups import encode_change, replay
+from bookkeeper.topics.transactions import coordinator
 
 from .rig import simulated
 from .test_lost_transactions import let_notices_expire

@@ -12,10 +12,10 @@ from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams import clock
 from bookkeeper.streams.named_segments import NamedSegments
-from bookkeeper.streams.topics.transactions import coordinator, rules
-from bookkeeper.streams.topics.upgrade import upgrade_namespace
 from bookkeeper.streams.transactions import index
 from bookkeeper.streams.transactions.notices import Notices
+from bookkeeper.topics.transactions import coordinator, rules
+from bookkeeper.topics.upgrade import upgrade_namespace
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

@@ -9,7 +9,7 @@ from kafka.net.sasl.scram import ScramClient
 from bookkeeper.broker.access.sasl import Authentication
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.errors import StreamMetadataError
-from bookkeeper.streams.topics.credentials import HASHES, Credentials
+from bookkeeper.topics.credentials import HASHES, Credentials
 
 from .rig import simulated
 

@@ -60,7 +60,7 @@ def test_a_limit_of_zero_causes_a_warning(run):
 def test_deleting_a_topic_names_its_groups(run, ns, monkeypatch):
     ns.topics.create("t"), ns.topics.create("unused")
     groups = {"billing": StoredGroup(offsets={("t", 0): CommittedOffset(0, "", 0, "", 0)})}
-    monkeypatch.setattr("bookkeeper.streams.topics.guards.read_groups", AsyncMock(return_value=groups))
+    monkeypatch.setattr("bookkeeper.topics.guards.read_groups", AsyncMock(return_value=groups))
     assert "billing" not in run("topic delete unused --force")
     assert "billing" in run("topic delete t --force")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bookkeeper.streams.opening import open_namespace
+from bookkeeper.namespace.opening import open_namespace
 from bookkeeper.streams.segments.ledgers import Replication
 from tests.support.browser import chromium
 from tests.support.monitored import TWO_COPIES

@@ -13,9 +13,9 @@ from bookkeeper.console.previews import preview
 from bookkeeper.console.scrape import ScrapeError, metrics_endpoint
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.streams.opening import open_namespace
+from bookkeeper.namespace.opening import open_namespace
 from bookkeeper.streams.segments.ledgers import Replication
-from bookkeeper.streams.topics.catalog import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.monitored import fetch, findings, view
 from tests.support.scale import scaled
 from tests.support.waiting import until

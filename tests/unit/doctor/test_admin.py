@@ -21,7 +21,7 @@ from bookkeeper.errors import (
 from bookkeeper.metadata.formats.backup import BackupError
 from bookkeeper.metadata.memory import StoreFaults
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.topics.catalog import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.metadata_stores import ledger
 
 SOURCE, TARGET = "memory://source", "memory://target"

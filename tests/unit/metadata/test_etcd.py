@@ -34,9 +34,9 @@ from bookkeeper.metadata.members import Members
 from bookkeeper.metadata.records import underreplication
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.metadata.tree import Check, Create, Delete
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.names.address import parse_namespace
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.marker import PublishKey
 from tests.support.certificates import Pki
 from tests.support.etcd import QUICK_ELECTION, Etcd, EtcdUnderTest, connection_of

@@ -9,6 +9,7 @@ import pytest
 from pyspark.sql.types import BinaryType, StructType
 
 from bookkeeper.errors import NotOwnerError, ServiceUnavailable, StreamNotFoundError
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.record_fields import Fields
@@ -17,7 +18,6 @@ from bookkeeper.spark.writing.tasks import Batch
 from bookkeeper.spark.writing.writers import plan
 from bookkeeper.streams.errors import RecordTooLargeError, TxidOrderError
 from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.writing.writer import StreamWriter
 from tests.support.fake_bookie import FakeCluster
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.streaming.conditions import EVERY, Conditions, moment
 from bookkeeper.spark.streaming.records import TYPES
@@ -17,7 +18,6 @@ from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata
-from bookkeeper.streams.namespace import Namespace
 from tests.support.fake_bookie import FakeCluster
 
 COLUMNS = ("segment", "txid", "sequence_id", "timestamp")

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.client.client import BookKeeper
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.spark.streaming.stream_options import StreamOptions
@@ -18,7 +19,6 @@ from bookkeeper.spark.writing.committing import commit
 from bookkeeper.spark.writing.sink_options import MergePolicy
 from bookkeeper.spark.writing.tasks import Batch, TaskWriter
 from bookkeeper.streams.names.segments import SegmentList
-from bookkeeper.streams.namespace import Namespace
 from tests.simulation.scenario import play
 from tests.simulation.test_stream_handover import hide_last_record
 from tests.support.fake_bookie import FakeCluster

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.protocol.messages import BatchReadRequest, ReadRequest, Status
 from bookkeeper.spark.writing.committing import commit
 from bookkeeper.spark.writing.merging import Drafts, Merge, plan
@@ -17,7 +18,6 @@ from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
 from bookkeeper.streams.errors import CorruptEntryError, StagingLostError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.segment import MAX_RECORDS
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from tests.support.fake_bookie import FakeCluster

@@ -8,10 +8,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 from bookkeeper.errors import StreamNotFoundError
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
-from bookkeeper.streams.namespace import Namespace
 from tests.support.fake_bookie import FakeCluster
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.writing.committing import check, commit, end_runs
 from bookkeeper.spark.writing.fingerprint import fingerprint_of
@@ -19,7 +20,6 @@ from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
 from bookkeeper.streams.errors import EpochConflictError, StagingLostError, TxidOrderError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.keyed import Codec, KeyedRecord
-from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.staging import encode_run, load_run
 from tests.support import sink
 from tests.support.fake_bookie import FakeCluster

@@ -14,7 +14,7 @@ from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics import Topics
-from bookkeeper.streams.topics.configs import compaction_policy
+from bookkeeper.topics.configs import compaction_policy
 from tests.support.scale import scaled
 
 

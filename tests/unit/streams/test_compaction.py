@@ -43,8 +43,8 @@ from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.members import Node
-from bookkeeper.streams.topics.offsets import stream_offsets
+from bookkeeper.topics.members import Node
+from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.long_streams import data_ledgers
 

@@ -7,13 +7,13 @@ import pytest
 from bookkeeper import WritePolicy
 from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.protocol.frames import DEFAULT_MAX_FRAME_SIZE
+from bookkeeper.restoring.layout import as_bits, find_ensembles
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.entry import decode_entry, open_entry
 from bookkeeper.streams.formats.label import decode_label
 from bookkeeper.streams.formats.records import LARGEST_PAYLOAD
-from bookkeeper.streams.restoring.layout import as_bits, find_ensembles
-from bookkeeper.streams.topics.configs import LARGEST_RECORD
 from bookkeeper.streams.writing.packing import EntryPacker, LargeRecord
+from bookkeeper.topics.configs import LARGEST_RECORD
 
 
 @pytest.mark.parametrize("compression", Compression)

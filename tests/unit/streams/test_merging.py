@@ -27,8 +27,8 @@ from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.members import Node
-from bookkeeper.streams.topics.offsets import stream_offsets
+from bookkeeper.topics.members import Node
+from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
 
 from .test_compaction import EAGER, HOUR, advance, compact, last_of_each_key, letters, read, spare_ledgers, write

@@ -20,10 +20,10 @@ from bookkeeper.errors import (
     StreamNotFoundError,
     Unsupported,
 )
+from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.formats.binding import HEAD, decode_binding, encode_binding
 from bookkeeper.streams.names.federation import PARTS
 from bookkeeper.streams.names.lock import LogLock
-from bookkeeper.streams.namespace import Namespace
 from tests.support.fake_bookie import FakeCluster
 from tests.support.waiting import until
 

@@ -23,11 +23,11 @@ from bookkeeper import (
     open_namespace,
 )
 from bookkeeper.errors import MetadataStoreError
+from bookkeeper.namespace.tools.search import contains
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.starts import SequenceId, parse_start
-from bookkeeper.streams.tools.search import contains
-from bookkeeper.streams.topics import consumer
-from bookkeeper.streams.topics.producer import partition_of_key
+from bookkeeper.topics import consumer
+from bookkeeper.topics.producer import partition_of_key
 from tests.support.monitored import monitored  # noqa: F401
 
 START = 1_700_000_000_000

@@ -17,7 +17,7 @@ from bookkeeper.streams.reading.seek import RangePlanner, ScanOptions
 from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
 from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics.offsets import stream_offsets
+from bookkeeper.topics.offsets import stream_offsets
 from tests.support.fake_bookie import FakeLedger
 
 

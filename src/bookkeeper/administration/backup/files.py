@@ -24,8 +24,8 @@ from ...errors import StreamMetadataError
 from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
 from ...runtime import Runtime
 from ...streams.names.paths import IDENTIFIER
-from ...streams.topics.topic import OFFSETS_TOPIC
-from ...streams.topics.topic_list import topics_in
+from ...topics.topic import OFFSETS_TOPIC
+from ...topics.topic_list import topics_in
 from .rotation import belongs_to_rotation
 
 LONGEST_LINE = 128 * 1024 * 1024

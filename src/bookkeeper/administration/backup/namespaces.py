@@ -39,9 +39,9 @@ from ...streams.publishing.marker import State as PublishState
 from ...streams.publishing.marker import decode_marker
 from ...streams.publishing.staging import SINKS
 from ...streams.segments.intents import INTENTS
-from ...streams.topics.parts import copy_list, is_head, parts_directory
-from ...streams.topics.topic import DIRECTORY, Topic, same_but_for_leaders
-from ...streams.topics.topic_list import topics_in
+from ...topics.parts import copy_list, is_head, parts_directory
+from ...topics.topic import DIRECTORY, Topic, same_but_for_leaders
+from ...topics.topic_list import topics_in
 from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_nodes
 
 ROUNDS = 5

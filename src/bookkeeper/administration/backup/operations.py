@@ -18,11 +18,11 @@ from ...metadata.formats.backup import Header
 from ...metadata.identity import RESTORING
 from ...metadata.restores import RestoreRecords
 from ...metadata.uri import parse_service_uri
+from ...restoring.expiring import Expiring, find_expiring
+from ...restoring.report import RollForwardReport
+from ...restoring.roll_forward import absent_bookies, read_report, roll_forward
 from ...streams.features import Feature
 from ...streams.operations import Streams
-from ...streams.restoring.expiring import Expiring, find_expiring
-from ...streams.restoring.report import RollForwardReport
-from ...streams.restoring.roll_forward import absent_bookies, read_report, roll_forward
 from ...streams.retention.policies import StreamPolicy
 from ...streams.segments.receipts import certain_ms
 from ..context import Operations, operation

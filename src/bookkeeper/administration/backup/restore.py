@@ -24,9 +24,9 @@ from ...metadata.profile_list import StoredProfiles
 from ...metadata.restores import Hold, RestoreRecords
 from ...metadata.roll_forward import BASELINE, FOUND, RollForwardState
 from ...metadata.walking import AT_ONCE, concurrently
+from ...restoring.baseline import BASELINE_FORMAT, summarise
 from ...runtime import Runtime
 from ...streams.names.discovery import is_bound
-from ...streams.restoring.baseline import BASELINE_FORMAT, summarise
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines

@@ -16,7 +16,7 @@ from ipaddress import ip_network
 from ... import Namespace
 from ...errors import StreamMetadataError
 from ...streams.features import Feature
-from ...streams.topics.acls import (
+from ...topics.acls import (
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -29,8 +29,8 @@ from ...streams.topics.acls import (
     StoredAcls,
     read_stored,
 )
-from ...streams.topics.hosts import parse_address, parse_range
-from ...streams.topics.members import exclude_old_brokers
+from ...topics.hosts import parse_address, parse_range
+from ...topics.members import exclude_old_brokers
 from ..config import BrokerConfiguration
 from ..errors import Code, KafkaError
 

@@ -19,7 +19,7 @@ from ...errors import ConfigurationError, StreamMetadataError
 from ...runtime import Runtime
 from ...security.secret_files import read_text
 from ...security.tls import file_version
-from ...streams.topics.credentials import HASHES, MIN_ITERATIONS, ByUser, Credential, Credentials
+from ...topics.credentials import HASHES, MIN_ITERATIONS, ByUser, Credential, Credentials
 from ..errors import Code, KafkaError
 
 log = logging.getLogger(__name__)

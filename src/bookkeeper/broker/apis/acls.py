@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import (
+from ...topics.acls import (
     Acl,
     AclFilter,
     InvalidAclError,
@@ -16,8 +16,8 @@ from ...streams.topics.acls import (
     ResourceType,
     check_host,
 )
-from ...streams.topics.errors import OldBrokerError
-from ...streams.topics.hosts import is_range
+from ...topics.errors import OldBrokerError
+from ...topics.hosts import is_range
 from ..access.authorizer import CLUSTER, HOW_TO_ENABLE, Access, Authorizer
 from ..encoding import wire
 from ..errors import Code, KafkaError, kafka_error

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import Operation
-from ...streams.topics.errors import OldBrokerError, TopicLimitError
-from ...streams.topics.group_members import Consumer
-from ...streams.topics.topic import is_topic_name
-from ...streams.topics.upgrade import enable_consumer_protocol
+from ...topics.acls import Operation
+from ...topics.errors import OldBrokerError, TopicLimitError
+from ...topics.group_members import Consumer
+from ...topics.topic import is_topic_name
+from ...topics.upgrade import enable_consumer_protocol
 from ..access.authorizer import GROUP, TOPIC
 from ..encoding import wire
 from ..errors import Code, KafkaError

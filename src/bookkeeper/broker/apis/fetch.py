@@ -12,8 +12,8 @@ from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import Operation
-from ...streams.topics.topic import Topic, is_topic_name
+from ...topics.acls import Operation
+from ...topics.topic import Topic, is_topic_name
 from ..access.authorizer import CLUSTER, TOPIC, Access
 from ..encoding import wire
 from ..encoding.batches import ZSTD, codec_of

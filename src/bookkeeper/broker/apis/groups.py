@@ -11,9 +11,9 @@ from ...errors import BookKeeperError
 from ...runtime.shielding import shielded
 from ...streams.features import Feature
 from ...streams.formats.transactions import Participant, TransactionKey
-from ...streams.topics.acls import Operation, ResourceType
-from ...streams.topics.group_members import Partition
-from ...streams.topics.groups import (
+from ...topics.acls import Operation, ResourceType
+from ...topics.group_members import Partition
+from ...topics.groups import (
     CommittedOffset,
     StoredGroup,
     TopicPartition,
@@ -22,9 +22,9 @@ from ...streams.topics.groups import (
     pending_change,
     removal_change,
 )
-from ...streams.topics.offsets import resume_offset
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic, is_topic_name
-from ...streams.topics.transactions.rules import Producer, Reason, Refused, admit
+from ...topics.offsets import resume_offset
+from ...topics.topic import OFFSETS_TOPIC, Topic, is_topic_name
+from ...topics.transactions.rules import Producer, Reason, Refused, admit
 from ..access.authorizer import CLUSTER, GROUP, TOPIC, Access
 from ..encoding import wire
 from ..errors import Code, KafkaError, kafka_error

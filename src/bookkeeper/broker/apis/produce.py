@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
-from ...streams.topics.acls import Operation, ResourceType
+from ...topics.acls import Operation, ResourceType
 from ..access.authorizer import TOPIC
 from ..encoding import wire
 from ..encoding.batches import Decompressor, ProducedBatch, parse_batch, producer_of

@@ -14,14 +14,14 @@ from typing import TypeAlias, TypeVar
 from ...errors import BookKeeperError, LockError, NotOwnerError
 from ...runtime import TaskScope
 from ...runtime.tasks import overlapped
-from ...streams.topics.acls import Operation
-from ...streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
-from ...streams.topics.config_table import SETTINGS, Kind
-from ...streams.topics.configs import checked_configs, config_warnings, default_configs, new_policy
-from ...streams.topics.errors import TopicExistsError, TopicLimitError, TopicNotFoundError
-from ...streams.topics.requests import NewTopic
-from ...streams.topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
-from ...streams.topics.topic import State as TopicState
+from ...topics.acls import Operation
+from ...topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
+from ...topics.config_table import SETTINGS, Kind
+from ...topics.configs import checked_configs, config_warnings, default_configs, new_policy
+from ...topics.errors import TopicExistsError, TopicLimitError, TopicNotFoundError
+from ...topics.requests import NewTopic
+from ...topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
+from ...topics.topic import State as TopicState
 from ..access.authorizer import CLUSTER, TOPIC, Access
 from ..cluster.membership import Cluster
 from ..encoding import wire

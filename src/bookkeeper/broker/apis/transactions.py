@@ -10,10 +10,10 @@ from ...errors import BookKeeperError
 from ...streams.features import Feature
 from ...streams.formats.transactions import GROUP as NO_PARTITION
 from ...streams.formats.transactions import Participant, State, Transaction
-from ...streams.topics.acls import Operation, ResourceType
-from ...streams.topics.topic import OFFSETS_TOPIC, is_topic_name
-from ...streams.topics.transactions.coordinator import TransactionCoordinator
-from ...streams.topics.transactions.rules import Producer, Reason, Refused
+from ...topics.acls import Operation, ResourceType
+from ...topics.topic import OFFSETS_TOPIC, is_topic_name
+from ...topics.transactions.coordinator import TransactionCoordinator
+from ...topics.transactions.rules import Producer, Reason, Refused
 from ..access.authorizer import GROUP, TOPIC
 from ..encoding import wire
 from ..errors import CloseConnection, Code, KafkaError, kafka_error

@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import Operation
-from ...streams.topics.credentials import ByUser, Credential, InvalidCredentialError, check_credential, check_name
+from ...topics.acls import Operation
+from ...topics.credentials import ByUser, Credential, InvalidCredentialError, check_credential, check_name
 from ..access.authorizer import CLUSTER
 from ..access.sasl import StoredUsers
 from ..encoding import wire

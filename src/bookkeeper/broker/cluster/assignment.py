@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from itertools import chain, repeat
 
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
-from ...streams.topics.topic import State as TopicState
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.topic import State as TopicState
 
 
 class _Assignment:

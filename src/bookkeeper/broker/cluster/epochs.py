@@ -25,9 +25,9 @@ from ...metadata.id_blocks import LAST_INITIAL_BLOCK
 from ...metadata.transactions import TreeTransaction
 from ...record_format import RecordFormat
 from ...runtime.tasks import first_completed
-from ...streams.topics.offsets import MAX_EPOCH, epoch_of
-from ...streams.topics.tables import Rows, SharedValue
-from ...streams.topics.topic import DIRECTORY, Topic
+from ...topics.offsets import MAX_EPOCH, epoch_of
+from ...topics.tables import Rows, SharedValue
+from ...topics.topic import DIRECTORY, Topic
 
 CHECK_SECONDS = 10.0
 CATCH_UP_SECONDS = 2.0

@@ -29,13 +29,13 @@ from ...runtime import TaskScope, guarded
 from ...runtime.tasks import both, first_completed, overlapped
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ...streams.features import Feature
-from ...streams.topics.configs import largest_record
-from ...streams.topics.lists import LargeTable
-from ...streams.topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
-from ...streams.topics.requests import TopicRequests
-from ...streams.topics.tables import NODE_IDS, Rows, Table
-from ...streams.topics.topic import DIRECTORY, NO_LEADER, Topic, when_ready
-from ...streams.topics.topic import State as TopicState
+from ...topics.configs import largest_record
+from ...topics.lists import LargeTable
+from ...topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
+from ...topics.requests import TopicRequests
+from ...topics.tables import NODE_IDS, Rows, Table
+from ...topics.topic import DIRECTORY, NO_LEADER, Topic, when_ready
+from ...topics.topic import State as TopicState
 from ..errors import Code, KafkaError, StartConflictError
 from .assignment import assign, with_epochs
 from .epochs import AssignmentEpoch, LeaderEpoch, first_assignment_epoch, following

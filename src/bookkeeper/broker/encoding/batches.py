@@ -13,7 +13,7 @@ import lz4.frame
 from isal import igzip
 
 from ...streams.formats.summary import BatchSummary
-from ...streams.topics.admission import Admission, Fault, Violation
+from ...topics.admission import Admission, Fault, Violation
 from ..errors import Code, KafkaError
 from . import transcode
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Mapping, Sequence
 
-from ...streams.topics.group_members import Consumer, Partition
+from ...topics.group_members import Consumer, Partition
 
 Members = Mapping[str, Consumer]
 Topics = Mapping[str, Sequence[Partition]]

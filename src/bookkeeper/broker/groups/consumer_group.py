@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from itertools import chain
 
 from ...runtime import Runtime, TimerHandle
-from ...streams.topics.acls import Operation
-from ...streams.topics.group_members import Consumer, Partition, by_topic
-from ...streams.topics.groups import StoredGroup
-from ...streams.topics.topic import Topic, is_topic_name
+from ...topics.acls import Operation
+from ...topics.group_members import Consumer, Partition, by_topic
+from ...topics.groups import StoredGroup
+from ...topics.topic import Topic, is_topic_name
 from ..access.authorizer import TOPIC
 from ..config import BrokerConfiguration
 from ..encoding import wire

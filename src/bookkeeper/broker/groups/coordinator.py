@@ -20,8 +20,8 @@ from ...runtime.shielding import shielded
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
 from ...streams.formats.transactions import GROUP, Transaction, TransactionKey
-from ...streams.topics.group_members import Consumer
-from ...streams.topics.groups import (
+from ...topics.group_members import Consumer
+from ...topics.groups import (
     Change,
     StoredGroup,
     apply_change,
@@ -32,11 +32,11 @@ from ...streams.topics.groups import (
     removal_change,
     snapshot_change,
 )
-from ...streams.topics.partition_writer import GroupLogWriter
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
-from ...streams.topics.transactions.carried import CarriedAborts
-from ...streams.topics.transactions.coordinator import TransactionCoordinator
-from ...streams.topics.transactions.losses import load_log
+from ...topics.partition_writer import GroupLogWriter
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.transactions.carried import CarriedAborts
+from ...topics.transactions.coordinator import TransactionCoordinator
+from ...topics.transactions.losses import load_log
 from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage

@@ -17,7 +17,7 @@ from enum import StrEnum
 from functools import partial
 
 from ...runtime import Runtime, TimerHandle
-from ...streams.topics.groups import StoredGroup, StoredMember
+from ...topics.groups import StoredGroup, StoredMember
 from ..config import BrokerConfiguration
 from ..encoding import wire
 from ..errors import CloseConnection, Code, KafkaError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 
-from ...streams.topics.topic import is_topic_name
+from ...topics.topic import is_topic_name
 from ...version import install_hint
 from ..errors import Code, KafkaError
 

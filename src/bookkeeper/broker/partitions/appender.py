@@ -18,9 +18,9 @@ from ...streams.formats.extents import WrittenExtents
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.transactions import TransactionKey, stamp_in_ledger
-from ...streams.topics.admission import cannot_store_keys
-from ...streams.topics.partition_writer import Acknowledgement, Entry, PartitionWriter
-from ...streams.topics.transactions.stable import StableOffset
+from ...topics.admission import cannot_store_keys
+from ...topics.partition_writer import Acknowledgement, Entry, PartitionWriter
+from ...topics.transactions.stable import StableOffset
 from ..cluster.epochs import LeaderEpoch
 from ..encoding.batches import ProducedBatch, codec_of, with_offset
 from ..encoding.transcode import EntryBuilder, value_prefixes

@@ -13,7 +13,7 @@ from ...streams.formats.decoding import decode_stored
 from ...streams.formats.entry import open_entry, producer_codec
 from ...streams.formats.records import encode_record, encode_records
 from ...streams.formats.stored import StoredRecords
-from ...streams.topics.partition_reader import SegmentRead
+from ...topics.partition_reader import SegmentRead
 from ..encoding.batches import HEADER_SIZE, ZSTD, build_batch
 from ..encoding.transcode import RecordsBuilder, has_record_sets
 

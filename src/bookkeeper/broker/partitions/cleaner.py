@@ -13,8 +13,8 @@ from functools import partial
 from ...errors import BookKeeperError, StreamConflictError
 from ...runtime import Runtime, TaskScope
 from ...runtime.steps import one_by_one
-from ...streams.topics.partition_maintenance import PartitionMaintenance
-from ...streams.topics.topic import Topic
+from ...topics.partition_maintenance import PartitionMaintenance
+from ...topics.topic import Topic
 from ..cluster.membership import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules

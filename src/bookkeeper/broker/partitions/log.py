@@ -11,8 +11,8 @@ from functools import partial
 
 from ...errors import BookKeeperError
 from ...streams.context import NamespaceContext
-from ...streams.topics.partition_reader import ArchiveCursors as ArchiveCursors
-from ...streams.topics.partition_reader import PartitionReader, StoredEntries
+from ...topics.partition_reader import ArchiveCursors as ArchiveCursors
+from ...topics.partition_reader import PartitionReader, StoredEntries
 from ..cluster.epochs import LeaderEpoch
 from ..cluster.membership import repeat
 from ..encoding.batches import control_batch, empty_batch, extend_batch

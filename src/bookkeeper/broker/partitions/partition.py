@@ -25,15 +25,15 @@ from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
 from ...streams.formats.transactions import Participant, Transaction, TransactionKey
-from ...streams.topics.admission import Admission
-from ...streams.topics.partition_writer import PartitionWriter
-from ...streams.topics.rolling import with_rolling
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
-from ...streams.topics.topic import State as TopicState
-from ...streams.topics.transactions.aborts import Span, hide_unattended
-from ...streams.topics.transactions.following import NoticeFollower
-from ...streams.topics.transactions.rules import Producer, Refused, admit
-from ...streams.topics.transactions.stable import StableOffset
+from ...topics.admission import Admission
+from ...topics.partition_writer import PartitionWriter
+from ...topics.rolling import with_rolling
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.topic import State as TopicState
+from ...topics.transactions.aborts import Span, hide_unattended
+from ...topics.transactions.following import NoticeFollower
+from ...topics.transactions.rules import Producer, Refused, admit
+from ...topics.transactions.stable import StableOffset
 from ..cluster.membership import Cluster, ProducerIds, repeat
 from ..config import BrokerConfiguration
 from ..encoding.batches import ProducedBatch

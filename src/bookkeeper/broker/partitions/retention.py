@@ -14,8 +14,8 @@ from ... import RetentionPolicy
 from ...errors import BookKeeperError
 from ...metadata.walking import gather_bounded
 from ...runtime import TaskScope
-from ...streams.topics.partition_maintenance import PartitionMaintenance
-from ...streams.topics.topic import Topic
+from ...topics.partition_maintenance import PartitionMaintenance
+from ...topics.topic import Topic
 from ..cluster.membership import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules

@@ -10,8 +10,8 @@ from contextlib import aclosing, suppress
 from ...errors import BookKeeperError
 from ...runtime import Runtime, TaskScope
 from ...runtime.steps import one_by_one
-from ...streams.topics.topic import State as TopicState
-from ...streams.topics.topic import Topic
+from ...topics.topic import State as TopicState
+from ...topics.topic import Topic
 from ..cluster.membership import Cluster
 
 

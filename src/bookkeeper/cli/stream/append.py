@@ -18,12 +18,12 @@ import typer
 
 from ... import Namespace, StreamWriter
 from ...errors import BookKeeperError
+from ...namespace.tools.record_lines import parse_keyed_line
 from ...runtime import Runtime, Workers
 from ...streams.dlsn import DLSN, position_text
 from ...streams.formats.keyed import Headers, encode_keyed
 from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.formats.text import InputError, is_encoding
-from ...streams.tools.record_lines import parse_keyed_line
 from ..append import BadInput, Input, LineSource, TextInput, line_sources, report_end
 from ..options import JsonOption, duration_option, pairs
 from ..output import EXIT_USAGE, activity, counted, fail, print_json

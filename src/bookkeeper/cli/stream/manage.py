@@ -7,11 +7,11 @@ from typing import Annotated
 import typer
 
 from ... import Namespace, Retained, StreamInfo, StreamSchema
+from ...namespace.tools.management import StreamManager
 from ...runtime import Runtime
 from ...streams.dlsn import position_text
 from ...streams.formats.segment import SegmentMetadata
-from ...streams.tools.management import StreamManager
-from ...streams.topics.usage import Usage, stream_usage
+from ...topics.usage import Usage, stream_usage
 from ..options import ForceOption, JsonOption
 from ..output import confirm, confirm_on_terminal, counted, date_text, print_json, print_line, print_notice, print_table
 from .common import (

@@ -11,9 +11,9 @@ from typing import Annotated, Any
 import typer
 
 from ... import Codec, Compression, Namespace, RetentionMode, StreamPolicy, Visibility
+from ...namespace.tools.policy_changes import change_policy, policy_in_force, shown_policy
 from ...runtime import Runtime
-from ...streams.tools.policy_changes import change_policy, policy_in_force, shown_policy
-from ...streams.topics.usage import stream_usage
+from ...topics.usage import stream_usage
 from ...units import parse_duration, parse_size
 from ..options import ForceOption, JsonOption, duration_option, size_option
 from ..output import EXIT_USAGE, confirm, fail, print_json, print_notice, print_table

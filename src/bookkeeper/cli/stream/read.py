@@ -16,9 +16,9 @@ import typer
 from ... import EndOfStreamError, Namespace, Record, StreamReader
 from ...client.opening import Opening
 from ...errors import IncorrectParameterError
+from ...namespace.tools.record_lines import json_line, keyed_line, value_line
 from ...runtime import Runtime
 from ...streams.reading.starts import FORMS, parse_start
-from ...streams.tools.record_lines import json_line, keyed_line, value_line
 from ..output import EXIT_USAGE, activity, counted, fail, failing_on, print_notice
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName, now_ms

@@ -9,7 +9,7 @@ from contextlib import suppress
 from ... import Namespace, Retained
 from ...doctor.namespaces.holders import obstacles
 from ...errors import BookKeeperError
-from ...streams.topics.usage import Usage, stream_usage
+from ...topics.usage import Usage, stream_usage
 from ..output import human_bytes, one_line, print_notice
 
 MEASURE_SECONDS = 10.0

@@ -7,7 +7,7 @@ import asyncio
 from ... import Namespace
 from ...security.settings import ClientSecurity
 from ...security.tls import Rejection, rejection
-from ...streams.topics.members import Endpoint, read_brokers
+from ...topics.members import Endpoint, read_brokers
 from ..findings import Finding, Severity
 from .serving import PROBE_SECONDS
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from ...streams.dlsn import position_text
 from ...streams.space import StreamSpace
-from ...streams.topics.topic import OFFSETS_TOPIC, has_retention
-from ...streams.topics.usage import Usage
+from ...topics.topic import OFFSETS_TOPIC, has_retention
+from ...topics.usage import Usage
 from ...units import human_bytes
 from ..wording import duration, examples
 

@@ -12,10 +12,10 @@ from ... import Namespace
 from ...errors import BookKeeperError, text_of
 from ...runtime import Runtime
 from ...security.tls import client_hello
-from ...streams.topics.groups import partition_of_group, read_groups
-from ...streams.topics.members import Endpoint, Node, read_brokers
-from ...streams.topics.reports import BrokerReport, BrokerReports
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.groups import partition_of_group, read_groups
+from ...topics.members import Endpoint, Node, read_brokers
+from ...topics.reports import BrokerReport, BrokerReports
+from ...topics.topic import OFFSETS_TOPIC, Topic
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 

@@ -9,7 +9,7 @@ from ...bookie.host.disk_report import ENTRY_LOGS
 from ...client.client import BookKeeper
 from ...errors import BookKeeperError, ConfigurationError, text_of
 from ...streams.names.discovery import find_namespaces
-from ...streams.topics.usage import Usage, namespace_usage
+from ...topics.usage import Usage, namespace_usage
 from ...units import human_bytes
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, Snapshot

@@ -15,7 +15,7 @@ from ...streams.names.windows import NEWEST
 from ...streams.reading.queries import last_record
 from ...streams.reading.segment_list import retained
 from ...streams.stream import Stream
-from ...streams.topics.catalog import Topics
+from ...topics.catalog import Topics
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .certificates import certificate_findings

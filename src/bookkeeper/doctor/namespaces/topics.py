@@ -10,16 +10,16 @@ from ... import Namespace
 from ...errors import BookKeeperError, text_of
 from ...metadata.walking import gather_bounded
 from ...streams.stream import Stream
-from ...streams.topics.acls import Acls, read_stored
-from ...streams.topics.catalog import CONCURRENT_STREAMS, Topics
-from ...streams.topics.configs import compaction_policy
-from ...streams.topics.groups import StoredGroup, TopicPartition, read_groups
-from ...streams.topics.guards import is_declared, is_shadow
-from ...streams.topics.members import read_brokers
-from ...streams.topics.offsets import Failures, Lag, Offsets, groups_lag, uncommitted_offsets
-from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
-from ...streams.topics.topic import State as TopicState
-from ...streams.topics.upgrade import lists_of
+from ...topics.acls import Acls, read_stored
+from ...topics.catalog import CONCURRENT_STREAMS, Topics
+from ...topics.configs import compaction_policy
+from ...topics.groups import StoredGroup, TopicPartition, read_groups
+from ...topics.guards import is_declared, is_shadow
+from ...topics.members import read_brokers
+from ...topics.offsets import Failures, Lag, Offsets, groups_lag, uncommitted_offsets
+from ...topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
+from ...topics.topic import State as TopicState
+from ...topics.upgrade import lists_of
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .serving import serving_findings

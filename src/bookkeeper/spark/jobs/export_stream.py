@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from ...streams.rows.types import leaves
-from ...streams.topics.offsets import stream_offsets
+from ...topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import join, location_of, make_directory, open_files, publish, sync_file
 from ..options import ReadOptions

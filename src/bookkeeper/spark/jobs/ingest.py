@@ -31,7 +31,7 @@ from ...streams.publishing.publisher import Publisher
 from ...streams.rows.arrow import arrow_schema
 from ...streams.rows.types import DataType
 from ...streams.rows.vectors import arrow_type
-from ...streams.topics.catalog import Topics
+from ...topics.catalog import Topics
 from .. import zones
 from ..errors import JobError, OptionError, from_spark
 from ..files import locate, reach

@@ -29,7 +29,7 @@ from ...streams.dlsn import DLSN, LOWER_BOUND
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.retention.offloaded import Offloaded, compacted_error
 from ...streams.stream import Stream
-from ...streams.topics.catalog import Topics
+from ...topics.catalog import Topics
 from ..archive.segment_file import archive, file_name, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors

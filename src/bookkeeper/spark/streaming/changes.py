@@ -8,7 +8,7 @@ from ... import StreamSchema
 from ...streams.reading.seek import RangePlanner
 from ...streams.rows.evolution import changes
 from ...streams.rows.types import struct_of
-from ...streams.topics.catalog import Topics
+from ...topics.catalog import Topics
 from ..errors import SourceChangedError, StreamLossError
 from .offsets import Offset
 from .stream_options import StreamOptions

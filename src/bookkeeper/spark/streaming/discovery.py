@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from ... import Namespace, StreamSchema
 from ...metadata.walking import gather_bounded
-from ...streams.topics.catalog import Topics
-from ...streams.topics.errors import TopicNotFoundError
+from ...topics.catalog import Topics
+from ...topics.errors import TopicNotFoundError
 from ..planning import AT_ONCE
 from .stream_options import StreamOptions, check_count
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from ... import SchemaError, StreamSchema
 from ...streams.rows.evolution import changes, merge
 from ...streams.rows.types import DataType, leaves
-from ...streams.topics.topic import OFFSETS_TOPIC
+from ...topics.topic import OFFSETS_TOPIC
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import ReadOptions, check_columns, listed_columns

@@ -22,7 +22,7 @@ from ...streams.reading.history import END, History
 from ...streams.reading.ranges import SegmentRange, Snapshot
 from ...streams.reading.seek import RangePlanner
 from ...streams.stream import Stream
-from ...streams.topics.catalog import Topics
+from ...topics.catalog import Topics
 from ..archive.ranges import ArchivedRange, pack_archived
 from ..bounds import ALL
 from ..errors import OptionError

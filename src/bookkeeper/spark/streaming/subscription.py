@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from ...streams.topics.errors import InvalidTopicError
-from ...streams.topics.topic import check_topic_name, is_topic_name
+from ...topics.errors import InvalidTopicError
+from ...topics.topic import check_topic_name, is_topic_name
 from ..errors import OptionError
 from ..option_table import OptionValues
 

@@ -15,9 +15,9 @@ from ... import Namespace, RecordTooLargeError
 from ...streams.formats import buffers
 from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.formats.summary import BatchSummary, summarize
-from ...streams.topics.admission import Admission, Fault
-from ...streams.topics.configs import largest_record
-from ...streams.topics.topic import Topic
+from ...topics.admission import Admission, Fault
+from ...topics.configs import largest_record
+from ...topics.topic import Topic
 from ..errors import OptionError
 from .bodies import lengths_of
 from .record_fields import Column, Fields

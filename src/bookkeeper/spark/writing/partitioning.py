@@ -17,10 +17,10 @@ import pyarrow as pa
 from ... import Namespace
 from ...streams.formats import buffers
 from ...streams.rows.arrow import encode_rows
-from ...streams.topics.catalog import Topics
-from ...streams.topics.errors import TopicExistsError, TopicNotFoundError
-from ...streams.topics.topic import Origin, Topic, check_topic_name
-from ...streams.topics.topic import State as TopicState
+from ...topics.catalog import Topics
+from ...topics.errors import TopicExistsError, TopicNotFoundError
+from ...topics.topic import Origin, Topic, check_topic_name
+from ...topics.topic import State as TopicState
 from ..errors import OptionError
 from .record_fields import Column, Fields
 

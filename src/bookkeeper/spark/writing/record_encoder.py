@@ -25,7 +25,7 @@ from ...streams.names.windows import NEWEST
 from ...streams.retention.policies import decode_policy
 from ...streams.rows.types import DataType
 from ...streams.stream import Stream
-from ...streams.topics.topic import Topic, described_topic
+from ...topics.topic import Topic, described_topic
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .admitting import TaskAdmission, summary_of

@@ -14,7 +14,7 @@ from ...streams.formats import buffers
 from ...streams.formats.keyed import Headers
 from ...streams.rows.arrow import encode_rows
 from ...streams.rows.types import DataType
-from ...streams.topics.topic import Topic
+from ...topics.topic import Topic
 from ..errors import OptionError
 from ..streaming.typed_rows import METADATA
 from ..zones import instants

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from ... import Compression
 from ...streams.rows.evolution import check_storable
 from ...streams.rows.types import DataType, struct_of
-from ...streams.topics.errors import InvalidTopicError
-from ...streams.topics.topic import check_topic_name
+from ...topics.errors import InvalidTopicError
+from ...topics.topic import check_topic_name
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import client_configuration, client_settings

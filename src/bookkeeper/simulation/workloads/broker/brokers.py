@@ -9,7 +9,7 @@ from typing import Any
 
 from ....broker import Broker, BrokerConfiguration
 from ....errors import BookKeeperError
-from ....streams.namespace import Namespace
+from ....namespace.namespace import Namespace
 from ..simulation import Died, Simulation
 from ..streams.base import namespace_on
 from .client import Address, KafkaClient

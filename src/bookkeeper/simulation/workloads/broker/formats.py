@@ -13,10 +13,10 @@ from contextlib import suppress
 
 from ....errors import MetadataError
 from ....metadata.format_level import raise_format_level
-from ....streams.namespace import Namespace
-from ....streams.topics.acls import Acl, AclList, Operation, ResourceType, StoredAcls
-from ....streams.topics.topic_list import TopicList
-from ....streams.topics.upgrade import lists_of, upgrade_namespace
+from ....namespace.namespace import Namespace
+from ....topics.acls import Acl, AclList, Operation, ResourceType, StoredAcls
+from ....topics.topic_list import TopicList
+from ....topics.upgrade import lists_of, upgrade_namespace
 from ...checkers.history import Violation
 from ..simulation import Simulation
 

@@ -16,17 +16,17 @@ from .... import CompactionPolicy, RetentionMode, RetentionPolicy, StreamPolicy,
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamMetadataError, StreamStateError
 from ....metadata.records.store import Record, Table
+from ....namespace.namespace import Namespace
 from ....streams.dlsn import DLSN, position_text
 from ....streams.errors import CorruptEntryError, StalePositionError, TruncatedError
 from ....streams.formats.codec import Compression
 from ....streams.formats.keyed import Codec, KeyedRecord
-from ....streams.namespace import Namespace
 from ....streams.reading.reader import StreamReader
 from ....streams.reading.segment_list import retained
 from ....streams.reading.starts import EARLIEST, SequenceId, StartAt, TxId
 from ....streams.stream import Stream
-from ....streams.topics import Topics
-from ....streams.topics.errors import TopicNotFoundError
+from ....topics import Topics
+from ....topics.errors import TopicNotFoundError
 from ...checkers.compaction import CLOCK_ERROR, LEDGER_RECORD, LONG_GRACE, CompactionChecker
 from ...checkers.history import Violation
 from ...checkers.keyed_log import KeyedLog

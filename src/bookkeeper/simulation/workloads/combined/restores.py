@@ -24,10 +24,10 @@ from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
+from ....restoring.baseline import summarise
+from ....restoring.ledgers import UnreadableEntry
+from ....restoring.roll_forward import absent_bookies, roll_forward
 from ....streams.named_segments import SPLIT_ROLL
-from ....streams.restoring.baseline import summarise
-from ....streams.restoring.ledgers import UnreadableEntry
-from ....streams.restoring.roll_forward import absent_bookies, roll_forward
 from ....streams.segments.store import start_sequence_id
 from ....streams.stream import Stream
 from ....types import BookieId

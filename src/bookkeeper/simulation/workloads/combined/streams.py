@@ -21,14 +21,14 @@ from .... import (
 )
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, StreamExistsError
+from ....namespace.namespace import Namespace
 from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.sink_options import MergePolicy
 from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
 from ....streams.names.namespaces import CLUSTER, bind
-from ....streams.namespace import Namespace
 from ....streams.segments.tags import ledger_ids
-from ....streams.topics import Topics
+from ....topics import Topics
 from ...checkers.compaction import LONG_GRACE
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream

@@ -17,13 +17,13 @@ from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, StreamStateError
 from ....metadata.format_level import mark_new_cluster
-from ....streams.namespace import Namespace
+from ....namespace.namespace import Namespace
 from ....streams.stream import Stream
-from ....streams.topics.catalog import Topics
-from ....streams.topics.errors import TopicNotFoundError
-from ....streams.topics.topic import OFFSETS_TOPIC, State
-from ....streams.topics.transactions.admin import finish_unattended
-from ....streams.topics.upgrade import upgrade_namespace
+from ....topics.catalog import Topics
+from ....topics.errors import TopicNotFoundError
+from ....topics.topic import OFFSETS_TOPIC, State
+from ....topics.transactions.admin import finish_unattended
+from ....topics.upgrade import upgrade_namespace
 from ...checkers.history import Violation
 from ...checkers.transactions import Attempt, TransactionChecker
 from ..broker.brokers import PORT

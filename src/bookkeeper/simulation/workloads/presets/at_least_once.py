@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 
 from ....errors import BookKeeperError
+from ....namespace.namespace import Namespace
 from ....spark.writing.appending import TaskAppender
 from ....spark.writing.tasks import Batch, TaskResult
-from ....streams.namespace import Namespace
 from .exactly_once import STREAMS, QueryEndedError, Records, SinkWorkload, rows
 
 BATCHES = 5

@@ -18,7 +18,7 @@ from ....bookie.storage.engines import ENGINES
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....metadata.tree import Operation, RecordTree, TransactionLimits, Written
-from ....streams.namespace import Namespace
+from ....namespace.namespace import Namespace
 from ...world.options import WorldOptions
 from ..combined.workload import CombinedWorkload
 from ..ledgers.configuration import Configuration, draw_basic

@@ -26,9 +26,9 @@ from ....broker.errors import Code
 from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
-from ....streams.namespace import Namespace
-from ....streams.topics import Topics
-from ....streams.topics.errors import TopicExistsError, TopicNotFoundError
+from ....namespace.namespace import Namespace
+from ....topics import Topics
+from ....topics.errors import TopicExistsError, TopicNotFoundError
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
 from ...faults.disks import FULL, ONLY_RESERVE, leave_free

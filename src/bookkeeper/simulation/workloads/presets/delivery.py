@@ -32,8 +32,8 @@ from .... import (
 )
 from ....metadata.records.ledgers import next_id_of
 from ....metadata.records.store import Record, Table
+from ....namespace.namespace import Namespace
 from ....streams.formats.segment import SegmentMetadata, Truncation, decode_segment
-from ....streams.namespace import Namespace
 from ...world.cluster import STORE
 from ..simulation import SHORT_TIMEOUTS, Simulation
 from .base import Preset

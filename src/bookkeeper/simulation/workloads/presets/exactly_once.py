@@ -23,12 +23,12 @@ from functools import partial
 from ....errors import BookKeeperError, NotOwnerError
 from ....metadata.records.store import Table
 from ....metadata.tree import TransactionLimits
+from ....namespace.namespace import Namespace
 from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.fingerprint import fingerprint_of
 from ....spark.writing.sink_options import MergePolicy
 from ....spark.writing.tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 from ....streams.errors import EpochConflictError
-from ....streams.namespace import Namespace
 from ...checkers.sinks import SinkChecker
 from ..simulation import Died, Simulation
 from ..streams.base import PATH, machine_of

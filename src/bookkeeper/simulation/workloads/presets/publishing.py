@@ -16,9 +16,9 @@ from collections import Counter
 from functools import partial
 
 from ....errors import BookKeeperError, StreamStateError
+from ....namespace.namespace import Namespace
 from ....streams.dlsn import DLSN
 from ....streams.errors import EndOfStreamError, TruncatedError
-from ....streams.namespace import Namespace
 from ....streams.policies.writing import WritePolicy
 from ....streams.publishing.marker import PublishKey
 from ....streams.reading.reader import EARLIEST, Record

@@ -18,9 +18,9 @@ from typing import Any, cast
 from .... import Compression
 from ....client.client import BookKeeper
 from ....errors import BackpressureError, BookKeeperError, NotEnoughBookiesError, NotOwnerError, StreamError
+from ....namespace.namespace import Namespace
 from ....streams.dlsn import DLSN
 from ....streams.errors import EndOfStreamError
-from ....streams.namespace import Namespace
 from ....streams.policies.writing import Visibility, WritePolicy
 from ....streams.reading.reader import Record, StreamReader
 from ....streams.writing.writer import StreamWriter

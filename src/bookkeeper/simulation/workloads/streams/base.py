@@ -8,7 +8,7 @@ from typing import Any
 from ....client.client import BookKeeper
 from ....client.writer import LedgerAdvWriter, LedgerWriter
 from ....metadata.tree import RecordTree
-from ....streams.namespace import Namespace
+from ....namespace.namespace import Namespace
 from ....streams.segments.ledgers import Replication, StreamLedgers
 from ..simulation import Simulation
 

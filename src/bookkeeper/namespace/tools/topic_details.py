@@ -1,0 +1,45 @@
+"""The settings and ACLs that `topic info` and the console show for a topic."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ...topics.acls import AclFilter, PatternType, ResourceType
+from ...topics.config_table import MAX_LONG
+from ...topics.configs import COMPACTING, RETENTION, ROLLING
+from ...topics.topic import Topic
+from ..namespace import Namespace
+
+ACL_COLUMNS = "principal", "permission", "operation", "host", "pattern"
+
+
+class Setting(NamedTuple):
+    name: str
+    value: str
+    source: str
+
+
+async def main_settings(namespace: Namespace, topic: Topic) -> list[Setting]:
+    """Return the configurations that the topic sets, and the inherited ones that decide what it stores."""
+    main = {*RETENTION, *ROLLING, "max.message.bytes", *(COMPACTING if topic.compacts else ())}
+    found = []
+    for name, value in (await namespace.topics.configs(topic.name)).items():
+        if (is_own := topic.configs.get(name) is not None) or name in main:
+            unlimited = name in main and value in ("-1", str(MAX_LONG))
+            found.append(Setting(name, "unlimited" if unlimited else value, "topic" if is_own else "inherited"))
+    return found
+
+
+async def topic_acls(namespace: Namespace, name: str) -> list[tuple[str, ...]]:
+    """Return `ACL_COLUMNS` for each ACL that applies to a topic, also by a prefix or a wildcard."""
+    applying = AclFilter(resource_type=ResourceType.TOPIC, resource_name=name, pattern_type=PatternType.MATCH)
+    return [
+        (
+            acl.principal,
+            acl.permission_type.name.lower(),
+            acl.operation.name.lower(),
+            acl.host,
+            f"{acl.pattern_type.name.lower()} {acl.resource_name}",
+        )
+        for acl in await namespace.acls.list(applying)
+    ]

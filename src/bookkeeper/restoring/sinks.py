@@ -1,0 +1,105 @@
+"""Decides which publishes were committed, and restores the markers of their sinks.
+
+A receipt counts if it has its second entry, or if another client saw its effect: one of its segments, or its marker.
+All its segments and its marker are then restored, and otherwise none of them, so a batch stays whole and single.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from ..errors import NoSuchRecord, RecordExists
+from ..metadata.tree import RecordTree
+from ..metadata.walking import gather_bounded
+from ..streams.formats.label import Kind, Label, LedgerLabel
+from ..streams.publishing.marker import Marker, State, decode_marker, encode_marker
+from ..streams.publishing.staging import Run, RunState, encode_run, part_path, run_path, sink_path
+from .baseline import Baseline
+from .ledgers import HeldLedgers
+from .lineages import sightings_of
+from .survey import LEDGERS_AT_ONCE, Survey
+
+
+def _marker(text: str | None) -> Marker | None:
+    return None if text is None else decode_marker(text.encode(), "a receipt")
+
+
+def _path(label: Label) -> str:
+    return sink_path(label.namespace, label.sink or "")
+
+
+async def stored_markers(tree: RecordTree, labels: Sequence[Label]) -> dict[str, Marker]:
+    """Read the markers of the sinks that have receipts, by path."""
+    paths = sorted({_path(each) for each in labels if each.sink})
+    nodes = zip(paths, await tree.get_many(paths), strict=True)
+    return {path: decode_marker(node.data, path) for path, node in nodes if node and node.data}
+
+
+def committed_receipts(found: Survey, baseline: Baseline, stored: Mapping[str, Marker]) -> list[Label]:
+    """Return the receipts whose transactions succeeded, oldest first."""
+    receipts = [each for each in found.labels if each.kind is Kind.RECEIPT]
+    seen = {(each.number, each.ledger_id) for one in sightings_of(found.labels) for each in one.completed()}
+    seen |= {(each.completed, each.last_ledger) for each in baseline.streams.values() if each.last_ledger is not None}
+    reached: dict[str, int] = {}
+    for each in [*stored.values(), *filter(None, (_marker(label.follows) for label in receipts))]:
+        reached[each.run] = max(each.next, reached.get(each.run, 0))
+    committed, placed = [], set[int]()
+    for label in sorted(receipts, key=lambda each: (each.ledger_id in found.confirmed, each.ledger_id), reverse=True):
+        segments = {(each.number, each.ledger_id) for one in sightings_of([label]) for each in one.segments}
+        marker = _marker(label.marker)
+        was_seen = not seen.isdisjoint(segments) or (marker and reached.get(marker.run, -1) >= marker.next)
+        ledgers = {ledger_id for _, ledger_id in segments}
+        if (was_seen or label.ledger_id in found.confirmed) and placed.isdisjoint(ledgers):  # else a refused attempt
+            committed.append(label)
+            placed |= ledgers
+    return sorted(committed, key=lambda each: each.ledger_id)
+
+
+async def restore_sinks(
+    tree: RecordTree, ledgers: HeldLedgers, baseline: Baseline, committed: Sequence[Label], stored: Mapping[str, Marker]
+) -> None:
+    """Store the newest marker of each sink, and keep cleanup from deleting the published ledgers."""
+    newest, plans = dict(stored), dict[str, Label]()
+    for label in committed:
+        for token in filter(None, (baseline.tokens.get(each.id) for each in label.ledgers)):
+            with suppress(NoSuchRecord):
+                await tree.delete(token)
+        if (marker := _marker(label.marker)) is None:
+            continue
+        if label.parts:
+            plans[marker.run] = label
+        if _supersedes(marker, newest.get(_path(label)), label.ledger_id >= baseline.first_id):
+            newest[_path(label)] = marker
+    for path, marker in newest.items():
+        if marker.state is State.PUBLISHING and marker.run in plans:
+            await _restore_plan(tree, ledgers, plans[marker.run], marker)
+            newest[path] = replace(marker, staged=None)  # its tokens are gone
+        if newest[path] != stored.get(path):
+            await tree.make(path)
+            # A receipt's targets lack the names that its streams were given later.
+            await tree.write(path, encode_marker(replace(newest[path], targets=None)))
+
+
+def _supersedes(new: Marker, old: Marker | None, after_backup: bool) -> bool:
+    if old is None or (new.query == old.query and (new.epoch, new.next) > (old.epoch, old.next)):
+        return True
+    was_reset = new.query != old.query or (new.query is None and new.time > old.time)
+    return after_backup and was_reset
+
+
+async def _restore_plan(tree: RecordTree, ledgers: HeldLedgers, plan: Label, marker: Marker) -> None:
+    """Store what the sink's next publisher needs to finish a publish in parts."""
+
+    async def adopt(label: LedgerLabel) -> None:
+        if (ledger := await ledgers.get(label.id)).held:
+            await ledger.adopt(label, await ledger.end())
+
+    await gather_bounded(adopt, plan.ledgers[1:], LEDGERS_AT_ONCE)
+    run = Run(run_path(_path(plan), marker.epoch, marker.run), RunState.TAKEN, marker.time, marker.query, 0)
+    await tree.make(run.path)
+    await tree.write(run.path, encode_run(run))
+    for number, part in enumerate(plan.parts or ()):
+        with suppress(RecordExists):
+            await tree.create(part_path(run.path, number), part.encode())

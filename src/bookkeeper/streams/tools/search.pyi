@@ -1,0 +1,1 @@
+from ...namespace.tools.search import *  # noqa: F403

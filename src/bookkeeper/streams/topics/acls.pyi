@@ -1,0 +1,1 @@
+from ...topics.acls import *  # noqa: F403

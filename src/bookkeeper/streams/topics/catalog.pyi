@@ -1,0 +1,1 @@
+from ...topics.catalog import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ...topics.errors import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ...topics.topic import *  # noqa: F403

@@ -1,0 +1,1 @@
+from ....topics.transactions.blockages import *  # noqa: F403

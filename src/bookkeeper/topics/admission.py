@@ -1,0 +1,131 @@
+"""Decides whether records may enter a topic, for every writer (spec broker §2.8). No I/O.
+
+A writer summarizes its batch, and turns a `Violation` into its own kind of error. To add a limit, give its setting a
+row in `config_table`, and add a rule here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from ..streams.formats.summary import BatchSummary
+from .configs import LARGEST_RECORD, number
+from .topic import Topic
+
+Clock = tuple[int, int]
+"""The earliest and the latest value that the current time can have."""
+
+
+class Fault(Enum):
+    SIZE = auto()
+    TIMESTAMP = auto()
+    RECORD = auto()
+
+
+class Violation(NamedTuple):
+    fault: Fault
+    message: str
+    """The cause and the remedy."""
+
+
+class _Numbers(dict[str, int]):
+    """A topic's numeric configurations, each parsed at its first use."""
+
+    def __init__(self, topic: Topic) -> None:
+        self._configs = topic.configs
+
+    def __missing__(self, name: str) -> int:
+        return self.setdefault(name, number(self._configs, name))
+
+
+class Admission:
+    """Applies a topic's rules for one writer.
+
+    - `largest`: the size limit of a stored record.
+    - `warn`: given by a stream's writer and by Spark's sink, whose users rely on them to store what some rules refuse.
+      It is called once for each such rule, with the rule's name and a message.
+    """
+
+    def __init__(
+        self, topic: Topic, largest: int = LARGEST_RECORD, warn: Callable[[str, str], object] | None = None
+    ) -> None:
+        self.topic, self.largest = topic, largest
+        self.replaces_times = topic.configs.get("message.timestamp.type") == "LogAppendTime"
+        """Whether the writer is to give all records the current time."""
+        self.numbers = _Numbers(topic)
+        self._warn = warn
+        self._rules = RULES
+
+    def check(self, batch: BatchSummary, now: Clock) -> Violation | None:
+        """Return why the batch is refused, if it is."""
+        for rule in self._rules:
+            if (message := rule.check(self, batch, now)) is None:
+                continue
+            if self._warn is None or rule.binds_all:
+                return Violation(rule.fault, message)
+            self._rules = tuple(each for each in self._rules if each is not rule)
+            self._warn(
+                rule.check.__name__, f"topic {self.topic.name} gets records that a broker would not store: {message}"
+            )
+        return None
+
+    def check_size(self, size: int) -> Violation | None:
+        """Apply `max.message.bytes` alone, whichever the writer."""
+        if size <= (limit := self.numbers["max.message.bytes"]):
+            return None
+        command = f"bookkeeper topic alter {self.topic.name} --config max.message.bytes=..."
+        return Violation(
+            Fault.SIZE, f"a message of {size} bytes exceeds max.message.bytes={limit}; split it, or run `{command}`"
+        )
+
+
+def cannot_store_keys(stream: str) -> str:
+    return (
+        f"stream {stream} cannot store keys, headers or null values; convert it with `bookkeeper stream policy "
+        f"{stream} --codec kv1`"
+    )
+
+
+def _message_size(to: Admission, batch: BatchSummary, _: Clock) -> str | None:
+    return None if (found := to.check_size(batch.size)) is None else found.message
+
+
+def _record_size(to: Admission, batch: BatchSummary, _: Clock) -> str | None:
+    if batch.largest <= to.largest:
+        return None
+    return f"a record needs {batch.largest} bytes uncompressed, and the limit is {to.largest}; split it"
+
+
+def _timestamps(to: Admission, batch: BatchSummary, now: Clock) -> str | None:
+    if batch.times is None:
+        return None
+    if to.replaces_times:
+        return "they keep their own timestamps, despite message.timestamp.type=LogAppendTime; omit the timestamps"
+    ahead, behind = batch.times[1] - now[1], now[0] - batch.times[0]
+    if ahead > to.numbers[config := "message.timestamp.after.max.ms"]:
+        return f"a timestamp is {ahead} ms after the current time; check the clocks, or raise {config}"
+    if behind > to.numbers[config := "message.timestamp.before.max.ms"]:
+        return f"a timestamp is {behind} ms before the current time; check the clocks, or raise {config}"
+    return None
+
+
+def _keys(to: Admission, batch: BatchSummary, _: Clock) -> str | None:
+    if batch.all_keyed or not to.topic.compacts:
+        return None
+    return f"topic {to.topic.name} is compacted: give every record a key"
+
+
+class Rule(NamedTuple):
+    check: Callable[[Admission, BatchSummary, Clock], str | None]
+    fault: Fault
+    binds_all: bool = False
+
+
+RULES: tuple[Rule, ...] = (
+    Rule(_record_size, Fault.SIZE, binds_all=True),
+    Rule(_message_size, Fault.SIZE),
+    Rule(_timestamps, Fault.TIMESTAMP),
+    Rule(_keys, Fault.RECORD, binds_all=True),
+)

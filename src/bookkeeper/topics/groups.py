@@ -1,0 +1,356 @@
+"""The stored state of consumer groups, and the log that holds it (spec broker §5).
+
+Each partition of the offsets topic is a log of *changes*, which are JSON objects. A change that exceeds one record is
+split into several, and counts only if its last record is stored. A snapshot is a change that replaces all groups.
+The same logs hold the states of transactional ids (§10.1).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import struct
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from ..errors import StreamMetadataError, StreamStateError
+from ..metadata.walking import concurrently
+from ..streams.dlsn import DLSN
+from ..streams.errors import TruncatedError
+from ..streams.formats.transactions import Transaction, TransactionKey
+from ..streams.operations import Streams
+from ..streams.reading.reader import StreamReader
+from .catalog import Topics
+from .group_members import Consumer
+from .topic import OFFSETS_TOPIC
+
+FORMAT = 1
+CONSUMERS_FORMAT = 2
+"""For changes with members of the consumer protocol. Releases up to 0.5.0 would take their group for an empty one."""
+
+RECORD_BYTES = 900_000
+FIRST, LAST = 1, 2
+"""Flags in a record's second byte."""
+
+READ_ATTEMPTS = 5
+
+Change = dict[str, Any]
+TopicPartition = tuple[str, int]
+
+
+class CommittedOffset(NamedTuple):
+    """The offset of the next record that a group will consume."""
+
+    offset: int
+    topic_id: str
+    """The offset is void once the topic has another id."""
+    leader_epoch: int
+    """The epoch at the time of the commit. A higher one means that the metadata was restored since."""
+    metadata: str
+    time_ms: int
+
+
+class StoredMember(NamedTuple):
+    """A member of a group's latest generation."""
+
+    member_id: str
+    instance_id: str | None
+    client_id: str
+    client_host: str
+    session_timeout_ms: int
+    rebalance_timeout_ms: int
+    subscription: bytes
+    assignment: bytes
+
+    @property
+    def partitions(self) -> list[TopicPartition]:
+        """The partitions that a member of a `consumer` group is assigned. Empty if the assignment is malformed."""
+        data, found = io.BytesIO(self.assignment[2:]), []
+
+        def integer(layout: str) -> int:
+            return int(struct.unpack(layout, data.read(struct.calcsize(layout)))[0])
+
+        try:
+            for _ in range(integer(">i")):
+                topic = data.read(integer(">H")).decode()
+                found += [(topic, integer(">i")) for _ in range(integer(">i"))]
+        except (struct.error, UnicodeDecodeError):
+            return []
+        return found
+
+
+@dataclass(slots=True)
+class StoredGroup:
+    """A consumer group as of its last completed rebalance. Its members may have died since, if no broker runs."""
+
+    protocol_type: str = ""
+    """`consumer`, `connect` and so on; empty if the group only stores offsets."""
+    protocol: str = ""
+    generation: int = 0
+    members: tuple[StoredMember, ...] = ()
+    """The leader is the first."""
+    time_ms: int = 0
+    """When the generation was stored."""
+    offsets: dict[TopicPartition, CommittedOffset] = field(default_factory=dict)
+    with_epoch: set[TopicPartition] = field(default_factory=set)
+    """The offsets whose leader epoch came from the client."""
+    pending: dict[tuple[TransactionKey, TopicPartition], tuple[CommittedOffset, bool]] = field(default_factory=dict)
+    """The offsets of transactions whose outcome is not yet applied, oldest first, and whether each had an epoch."""
+    consumers: dict[str, Consumer] | None = None
+    """With the consumer protocol: the members by id, of which `members` is a summary. `protocol` is the assignor."""
+
+    @property
+    def group_protocol(self) -> str:
+        return "classic" if self.consumers is None else "consumer"
+
+    @property
+    def topics(self) -> list[str]:
+        """The names of the topics that the group has committed to or is assigned."""
+        return sorted({topic for topic, _ in (*self.offsets, *self.owners)})
+
+    @property
+    def owners(self) -> dict[TopicPartition, StoredMember]:
+        """The member that each partition is assigned to."""
+        members = self.members if self.protocol_type == "consumer" else ()
+        return {partition: member for member in members for partition in member.partitions}
+
+
+def partition_of_group(group_id: str, partitions: int) -> int:
+    """Return the partition of the offsets topic that stores a group."""
+    return zlib.crc32(group_id.encode()) % partitions
+
+
+def generation_change(
+    group_id: str, group: StoredGroup, consumers: Mapping[str, Consumer | None] | None = None
+) -> Change:
+    """Return the offsets topic entry that stores everything about a group except its offsets.
+
+    With the consumer protocol, `consumers` has the members that have changed, and None for those that are gone.
+    """
+    state = [group.protocol_type, group.protocol, group.generation, group.time_ms]
+    if consumers is not None:
+        rows = {member_id: each and each.to_row() for member_id, each in consumers.items()}
+        epochs = {member_id: each.to_epochs() for member_id, each in consumers.items() if each is not None}
+        return {"g": group_id, "state": [*state, []], "consumers": rows, "held_since": epochs}
+    members = [[*each[:6], *(b64encode(data).decode() for data in each[6:])] for each in group.members]
+    return {"g": group_id, "state": [*state, members]}
+
+
+def commit_change(
+    group_id: str, offsets: Mapping[TopicPartition, CommittedOffset], with_epoch: Container[TopicPartition] = ()
+) -> Change:
+    rows = [[*partition, *offset] for partition, offset in offsets.items()]
+    return {"g": group_id, "commit": rows, "epochs": [at for at, key in enumerate(offsets) if key in with_epoch]}
+
+
+def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = None) -> Change:
+    """Build the offsets topic entry that deletes a group's offsets, or the whole group if `partitions` is None."""
+    return {"g": group_id, "remove": None if partitions is None else list(partitions)}
+
+
+def pending_change(
+    group_id: str, pending: Mapping[tuple[TransactionKey, TopicPartition], tuple[CommittedOffset, bool]]
+) -> Change:
+    rows = [[*key, *partition, has_epoch, *offset] for (key, partition), (offset, has_epoch) in pending.items()]
+    return {"g": group_id, "pending": rows} if rows else {}
+
+
+def end_change(group_id: str, key: TransactionKey, *, committed: bool) -> Change:
+    return {"g": group_id, "end": key, "committed": committed}
+
+
+def snapshot_change(groups: Mapping[str, StoredGroup]) -> Change:
+    return {
+        "snapshot": [
+            generation_change(name, g, g.consumers)
+            | commit_change(name, g.offsets, g.with_epoch)
+            | pending_change(name, g.pending)
+            for name, g in groups.items()
+        ]
+    }
+
+
+def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
+    if "snapshot" in change:
+        groups.clear()
+        for each in change["snapshot"]:
+            apply_change(groups, each)
+        return
+    if "transactions" in change or ("end" in change and change["g"] not in groups):
+        return
+    group = groups.setdefault(change["g"], StoredGroup())
+    if "state" in change:
+        group.protocol_type, group.protocol, group.generation, group.time_ms, members = change["state"]
+        if "consumers" in change:
+            _apply_consumers(group, change["consumers"], change.get("held_since", {}))
+        else:
+            group.consumers = None
+            group.members = tuple(StoredMember._make([*each[:6], *map(b64decode, each[6:])]) for each in members)
+    epochs = set(change.get("epochs", ()))
+    for at, (topic, partition, *offset) in enumerate(change.get("commit", ())):
+        (group.with_epoch.add if at in epochs else group.with_epoch.discard)((topic, partition))
+        group.offsets[topic, partition] = CommittedOffset(*offset)
+    if (removed := change.get("remove", ())) is None:
+        del groups[change["g"]]
+    for topic, partition in removed or ():
+        group.offsets.pop((topic, partition), None)
+        group.with_epoch.discard((topic, partition))
+    if group.pending or "pending" in change:
+        _apply_pending(group, change)
+
+
+def _apply_consumers(
+    group: StoredGroup, rows: Mapping[str, Sequence[Any] | None], epochs: Mapping[str, Sequence[int]]
+) -> None:
+    group.consumers, summaries = group.consumers or {}, {each.member_id: each for each in group.members}
+    for member_id, row in rows.items():
+        if row is None:
+            group.consumers.pop(member_id, None)
+        else:
+            each = group.consumers[member_id] = Consumer.from_row(row, epochs.get(member_id))
+            rest = 0, each.rebalance_timeout_ms, b"", each.classic_assignment()
+            summaries[member_id] = StoredMember(member_id, each.instance_id, each.client_id, each.client_host, *rest)
+    group.members = tuple(map(summaries.__getitem__, group.consumers))
+
+
+def _apply_pending(group: StoredGroup, change: Change) -> None:
+    """As in Kafka, of two committed offsets the one that was sent later counts, whichever was committed first."""
+    replaced = {(row[0], row[1]) for row in (*change.get("commit", ()), *(change.get("remove") or ()))}
+    ended = TransactionKey(*change["end"]) if "end" in change else None
+    for (key, partition), (offset, has_epoch) in reversed([*group.pending.items()]):
+        if key == ended and change["committed"]:
+            group.offsets[partition] = offset
+            (group.with_epoch.add if has_epoch else group.with_epoch.discard)(partition)
+            replaced.add(partition)
+        if key == ended or partition in replaced:
+            del group.pending[key, partition]
+    for producer_id, serial, topic, index, has_epoch, *fields in change.get("pending", ()):
+        group.pending.pop(place := (TransactionKey(producer_id, serial), (topic, index)), None)
+        group.pending[place] = CommittedOffset(*fields), has_epoch
+
+
+def apply_transactions(transactions: dict[str, Transaction], change: Change) -> None:
+    """Apply a change to the transactional ids, which stay in the order of their last change."""
+    if "snapshot" in change:
+        transactions.clear()
+    for name in change.get("expired", ()):
+        transactions.pop(name, None)
+    for each in map(Transaction.from_row, change.get("transactions", ())):
+        transactions.pop(each.name, None)
+        transactions[each.name] = each
+
+
+def encode_ids(transactions: Sequence[Transaction]) -> bytes:
+    """Encode at least one transactional id as a line of a snapshot."""
+    return json.dumps(transactions, separators=(",", ":")).encode()[1:-1]
+
+
+def encode_change(change: Change, ids: Sequence[bytes] = ()) -> list[bytes]:
+    """Encode a change to consumer groups as one or more records of the offsets topic.
+
+    The lines `ids` become its `transactions`. The result is still one JSON object, but can be parsed in steps.
+    """
+    data = json.dumps(change, separators=(",", ":")).encode()
+    if ids:
+        data = b'%s,"transactions":[\n%s\n]}' % (data[:-1], b",\n".join(ids))
+    version = CONSUMERS_FORMAT if any("consumers" in each for each in change.get("snapshot", [change])) else FORMAT
+    starts = range(0, len(data), RECORD_BYTES)
+    return [
+        bytes((version, FIRST * (start == 0) | LAST * (start == starts[-1]))) + data[start : start + RECORD_BYTES]
+        for start in starts
+    ]
+
+
+class Replayed(NamedTuple):
+    """The result of reading one partition of the offsets topic."""
+
+    groups: dict[str, StoredGroup]
+    size: int
+    """The bytes that were read."""
+    first_segment: int | None
+    transactions: dict[str, Transaction]
+
+
+async def replay(
+    namespace: Streams, stream: str, observe: Callable[[Change], None] = lambda _: None, *, with_ids: bool = True
+) -> Replayed:
+    """Rebuild the groups in one partition of the offsets topic. Raises `StreamMetadataError` and a reader's errors."""
+    groups: dict[str, StoredGroup] = {}
+    transactions: dict[str, Transaction] = {}
+
+    def apply(change: Change) -> None:
+        apply_change(groups, change)
+        if with_ids:
+            apply_transactions(transactions, change)
+        observe(change)
+
+    async with namespace.open_reader(stream, tail=False, recover_abandoned=False, skip_lost=True) as reader:
+        return Replayed(groups, *await read_changes(reader, stream, apply, with_ids=with_ids), transactions)
+
+
+async def read_changes(
+    reader: StreamReader, stream: str, apply: Callable[[Change], None], *, with_ids: bool = True
+) -> tuple[int, int | None]:
+    """Call `apply` for each whole change. Return the bytes read, and the number of the first segment.
+
+    With `with_ids`, a snapshot's lines of transactional ids follow it as further changes.
+    Raises `StreamStateError` if records are lost that no later snapshot replaces.
+    """
+    parts: list[bytes] | None = None
+    size, first_segment, expected, snapshot = 0, None, 0, DLSN(0, 0, 0)
+    async for record in reader:
+        size, first_segment = size + len(record.payload), first_segment or record.segment
+        parts, expected = parts if record.sequence_id == expected else None, record.sequence_id + 1
+        try:
+            version, flags = record.payload[:2]
+            if version not in (FORMAT, CONSUMERS_FORMAT):
+                raise ValueError(f"format {version} needs a newer release")
+            parts = [] if flags & FIRST else parts
+            if parts is not None:
+                parts.append(record.payload[2:])
+                if flags & LAST:
+                    change = await _apply_lines(b"".join(parts), apply, with_ids)
+                    parts, snapshot = None, record.position if "snapshot" in change else snapshot
+        except (ValueError, KeyError, TypeError) as error:
+            raise StreamMetadataError(f"cannot read record {record.sequence_id} of {stream}: {error}") from None
+    if lost := [each for each in reader.skipped if each.start > snapshot]:
+        raise StreamStateError(f"{stream} has lost {lost[0]}; run `bookkeeper doctor`")
+    return size, first_segment
+
+
+async def _apply_lines(data: bytes, apply: Callable[[Change], None], with_ids: bool) -> Change:
+    """Apply an encoded change, and return its first line."""
+    first = (lines := io.BytesIO(data)).readline()
+    change: Change = json.loads(first + b"]}" if first.endswith(b"\n") else first)
+    apply(change)
+    while with_ids and (line := lines.readline()).endswith(b"\n"):
+        apply({"transactions": json.loads(b"[%s]" % line.rstrip(b",\n"))})
+        await asyncio.sleep(0)
+    return change
+
+
+async def read_groups(namespace: Streams, group_id: str | None = None) -> dict[str, StoredGroup]:
+    """Return all consumer groups by name, or only the one named, from the bookies. Changes nothing.
+
+    The newest commit may be missing for about 50 ms, or after a broker's death until another broker takes over.
+    """
+    topic = (await Topics(namespace).stored()).get(OFFSETS_TOPIC)
+    streams = [] if topic is None else topic.streams
+    if streams and group_id is not None:
+        streams = [streams[partition_of_group(group_id, len(streams))]]
+    found = await concurrently(map(partial(_read_partition, namespace), streams))
+    return dict(sorted(item for groups in found for item in groups.items() if group_id in (None, item[0])))
+
+
+async def _read_partition(namespace: Streams, stream: str) -> dict[str, StoredGroup]:
+    for _ in range(READ_ATTEMPTS - 1):
+        try:
+            return (await replay(namespace, stream, with_ids=False)).groups
+        except TruncatedError:
+            continue  # a snapshot has replaced the segments that were being read
+    return (await replay(namespace, stream, with_ids=False)).groups
