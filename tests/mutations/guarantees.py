@@ -136,7 +136,7 @@ def an_update_loses_the_long_values_that_it_omits(monkeypatch):
     "records or commits are lost",
 )
 def a_restore_ignores_the_newest_segment(monkeypatch):
-    from bookkeeper.streams.restoring.chain import Chain
+    from bookkeeper.restoring.chain import Chain
 
     monkeypatch.setattr(Chain, "_winners", lambda self, last, winners=Chain._winners: winners(self, last)[1:])
 
