@@ -15,7 +15,7 @@ from functools import partial
 
 from ..errors import BKError, BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
 from ..metadata.tree import Create, Listing
-from ..runtime.tasks import overlapped
+from ..runtime.tasks import both, overlapped
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
@@ -107,13 +107,20 @@ class Stream:
     async def describe(self) -> StreamLabel:
         """Return what a receipt says of the stream: its identity, its settings and its last completed segment. A
         damaged part is left out, because such a stream can still be deleted."""
-        found = StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
-        with suppress(StreamMetadataError):
-            found = await self.settings.describe(self.records)
-        with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
-            completed = [each for each in await self.segments.listed(NEWEST) if each.completed]
-            if completed and completed[-1].sequence_id >= 0:
-                found = found.with_segments(completed[-1])
+
+        async def with_settings() -> StreamLabel:
+            with suppress(StreamMetadataError):
+                return await self.settings.describe(self.records)
+            return StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
+
+        async def newest() -> Sequence[SegmentMetadata]:
+            with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
+                return await self.segments.listed(NEWEST)
+            return ()
+
+        found, segments = await both(with_settings(), newest())
+        if (completed := [each for each in segments if each.completed]) and completed[-1].sequence_id >= 0:
+            found = found.with_segments(completed[-1])
         await self.segments.check_identity()
         return found
 
@@ -123,7 +130,13 @@ class Stream:
         """Return the client id of the write lock's holder, or None."""
         return await self.context.new_lock(self.paths.lock).owner()
 
-    async def lock(self, timeout: float | None, role: str = "", confirm: Confirm | None = None) -> LogLock:
+    async def lock(
+        self,
+        timeout: float | None,
+        role: str = "",
+        confirm: Confirm | None = None,
+        on_queued: Callable[[], None] = lambda: None,
+    ) -> LogLock:
         """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
 
         async def check() -> None:
@@ -133,6 +146,7 @@ class Stream:
         self.context.check_writable()
         await (check() if confirm is None else overlapped(confirm(), check()))
         lock = self.context.new_lock(self.paths.lock, role)
+        lock.on_queued = on_queued
         await lock.acquire(timeout)
         return lock
 
@@ -257,12 +271,7 @@ class Stream:
             if await self.may_be_compacted(or_merged=True):
                 await leftovers.fence(lock.member.path)
             await self._logs.delete(
-                self.name,
-                lock.member,
-                ledger_of=ledger_of,
-                delete_ledger=delete_ledger,
-                before=clear,
-                also=await NamespaceSettings(context.tree, context.path).removal(self.name),
+                self.name, lock.member, ledger_of=ledger_of, delete_ledger=delete_ledger, before=clear
             )
         finally:
             await lock.release()
@@ -457,10 +466,9 @@ async def rename_stream(
                 f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
-        settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
         was_used = await is_retired(context.tree, target)
         await prepare(context, source.name, target.name)
-        await context.logs.rename(old, new, lock.member, settings)
+        await context.logs.rename(old, new, lock.member)
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
             renamed = await Stream.load(context, new)
             is_same = [*(await renamed.segments.listed(NEWEST))[-1:]] == [*newest[-1:]]  # else their segments tell

@@ -15,7 +15,8 @@ from ipaddress import ip_network
 
 from ... import Namespace
 from ...errors import StreamMetadataError
-from ...streams.topics.acls import (
+from ...streams.features import Feature
+from ...topics.acls import (
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -28,8 +29,8 @@ from ...streams.topics.acls import (
     StoredAcls,
     read_stored,
 )
-from ...streams.topics.hosts import parse_address, parse_range
-from ...streams.topics.members import exclude_old_brokers
+from ...topics.hosts import parse_address, parse_range
+from ...topics.members import exclude_old_brokers
 from ..config import BrokerConfiguration
 from ..errors import Code, KafkaError
 
@@ -150,7 +151,7 @@ class Authorizer:
         """Load the ACLs. Raises `OldBrokerError`, `StreamMetadataError` and `MetadataError`."""
         if self.enabled:
             await self.refresh()
-            await exclude_old_brokers(self._namespace, "ACLs")
+            await exclude_old_brokers(self._namespace, Feature.ACLS)
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif await self.store.read():

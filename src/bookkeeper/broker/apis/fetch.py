@@ -12,8 +12,8 @@ from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
 
 from ...errors import BookKeeperError
-from ...streams.topics.acls import Operation
-from ...streams.topics.topic import Topic, is_topic_name
+from ...topics.acls import Operation
+from ...topics.topic import Topic, is_topic_name
 from ..access.authorizer import CLUSTER, TOPIC, Access
 from ..encoding import wire
 from ..encoding.batches import ZSTD, codec_of
@@ -471,7 +471,7 @@ class ConsumerApis:
         async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
             cluster, end = self._shared.cluster, await partition.highest_position()
             epoch, current = wanted["leader_epoch"], cluster.epoch
-            if not 0 <= epoch <= max(current, cluster.announced_epoch(cluster.node_id)):
+            if not 0 <= epoch <= cluster.highest_epoch:
                 return {}
             diverges = await partition.log.end_of_epoch(epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}

@@ -20,8 +20,8 @@ from ...runtime.shielding import shielded
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
 from ...streams.formats.transactions import GROUP, Transaction, TransactionKey
-from ...streams.topics.group_members import Consumer
-from ...streams.topics.groups import (
+from ...topics.group_members import Consumer
+from ...topics.groups import (
     Change,
     StoredGroup,
     apply_change,
@@ -32,16 +32,16 @@ from ...streams.topics.groups import (
     removal_change,
     snapshot_change,
 )
-from ...streams.topics.partition_writer import GroupLogWriter
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
-from ...streams.topics.transactions.carried import CarriedAborts
-from ...streams.topics.transactions.coordinator import TransactionCoordinator
-from ...streams.topics.transactions.losses import load_log
+from ...topics.partition_writer import GroupLogWriter
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.transactions.carried import CarriedAborts
+from ...topics.transactions.coordinator import TransactionCoordinator
+from ...topics.transactions.losses import load_log
 from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
 from ..partitions.partition import UNWRITABLE_SECONDS, Shared
-from .consumer_group import ConsumerGroup
+from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
 
 log = logging.getLogger(__name__)
@@ -181,7 +181,10 @@ class Coordinator:
             log.warning("refusing a consumer, because %s", message)  # not every client shows the message
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL, message)
         self.groups.pop(group_id).close(Code.UNKNOWN_MEMBER_ID)
-        self._store(group_id, StoredGroup("consumer"), {} if is_classic else None)
+        if is_classic:
+            self._store(group_id, StoredGroup("consumer", generation=FIRST_EPOCH), {})
+        else:
+            self._store(group_id, StoredGroup("consumer"))
         return self.group(group_id, create=True)
 
     def delete(self, group_id: str) -> asyncio.Future[Any]:

@@ -14,8 +14,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 
 from ... import Namespace
 from ...errors import BookKeeperError, StreamNotFoundError
@@ -26,15 +25,15 @@ from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.segment import Truncation as Marking
 from ...streams.formats.transactions import Participant, Transaction, TransactionKey
-from ...streams.topics.admission import Admission
-from ...streams.topics.partition_writer import PartitionWriter
-from ...streams.topics.rolling import with_rolling
-from ...streams.topics.topic import OFFSETS_TOPIC, Topic
-from ...streams.topics.topic import State as TopicState
-from ...streams.topics.transactions.aborts import Span, hide_unattended
-from ...streams.topics.transactions.following import NoticeFollower
-from ...streams.topics.transactions.rules import Producer, Refused, admit
-from ...streams.topics.transactions.stable import StableOffset
+from ...topics.admission import Admission
+from ...topics.partition_writer import PartitionWriter
+from ...topics.rolling import with_rolling
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.topic import State as TopicState
+from ...topics.transactions.aborts import Span, hide_unattended
+from ...topics.transactions.following import NoticeFollower
+from ...topics.transactions.rules import Producer, Refused, admit
+from ...topics.transactions.stable import StableOffset
 from ..cluster.membership import Cluster, ProducerIds, repeat
 from ..config import BrokerConfiguration
 from ..encoding.batches import ProducedBatch
@@ -43,6 +42,7 @@ from ..memory import Pool, TailCache
 from .appender import Appender, Outcome, load_producers
 from .log import ArchiveCursors, Log
 from .outages import Outage
+from .turns import CONCURRENT_WRITERS, Turn, Turns
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,6 @@ PREFETCH_AFTER = 4
 
 An idempotent producer has only five requests in flight, and librdkafka sends one for each partition.
 """
-CONCURRENT_OPENS = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +81,7 @@ class Shared:
     archives: ArchiveCursors
     responses: Pool
     notices: NoticeFollower
+    turns: Turns = field(default_factory=Turns)
 
 
 class Partition:
@@ -303,17 +303,30 @@ class Partition:
         finally:
             self.appender, self._writer_expected = None, False
             self.stable.set_writing(False)
-            if writer is not None:
-                await writer.close()
+            if writer is not None:  # a deletion waits for the lock, and has no use for a completed segment
+                await (writer.abort() if self._is_deleted() else writer.close(self._shared.turns.closing))
             if self._waiting:
                 self._writer_wanted.set()
                 self._batches_waiting.set()
             self._changed()
 
+    def _is_deleted(self) -> bool:
+        now = self._shared.cluster.topics.get(self.topic.name)
+        return now is not None and now.id == self.topic.id and now.state is TopicState.DELETING
+
     async def _open_writer(self) -> PartitionWriter:
-        # A deposed broker must not make the leader give up the lock, and the topic may be created again meanwhile.
-        confirm = partial(self._shared.cluster.confirm, self.topic, self.index)
-        return await PartitionWriter.open(await self.log.load_stream(), confirm, self._needs_transactions)
+        async def confirm() -> None:
+            """A deposed broker must not make the leader give up the lock, and the topic may be created again."""
+            await turn.take()
+            await self._shared.cluster.confirm(self.topic, self.index)
+
+        turn = Turn(self._shared.turns.opening)
+        try:
+            await turn.take()
+            stream = await self.log.load_stream()
+            return await PartitionWriter.open(stream, confirm, self._needs_transactions, turn.give_up)
+        finally:
+            turn.give_up()
 
     async def _serve(self, writer: PartitionWriter) -> None:
         shared, runtime = self._shared, self._shared.runtime
@@ -517,7 +530,8 @@ class Partitions:
         partition = self.open.get((name, index))
         if partition is None:
             topic = cluster.topics.get(name)
-            if cluster.active and (topic is None or name == OFFSETS_TOPIC or not 0 <= index < topic.partitions):
+            is_listed = topic is not None and topic.state is not TopicState.DELETING and 0 <= index < len(topic.leaders)
+            if cluster.active and (name == OFFSETS_TOPIC or not is_listed):  # another broker may know that it is ready
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             if topic is None or not cluster.leads(topic, index):
                 raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
@@ -544,7 +558,7 @@ class Partitions:
                 await partition.prefetch_writer()
 
         try:
-            await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_OPENS)
+            await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_WRITERS)
         finally:
             del self._cold_writes[topic.id]
 
