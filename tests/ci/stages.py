@@ -40,6 +40,8 @@ QUICK = (
     "tests/unit/broker/test_groups.py",
     "tests/unit/broker/test_partitions.py",
     "tests/unit/broker/test_producers.py",
+    "tests/unit/broker/test_restored_partitions.py",
+    "tests/unit/broker/test_topic_requests.py",
     "tests/unit/cli/test_append.py",
     "tests/unit/cli/test_instances.py",
     "tests/unit/cli/test_shell.py",

@@ -93,8 +93,11 @@ def test_the_quick_stage_reaches_every_package():
     named = {part for prefix in QUICK for part in prefix.split("/")}
     elsewhere = {
         "administration": "tests/simulation/test_admin.py",
+        "namespace": "tests/conformance/test_streams.py",
         "processes": "tests/unit/cli/test_instances.py",
+        "restoring": "tests/unit/broker/test_restored_partitions.py",
         "settings": "tests/unit/cli/test_shell.py",
+        "topics": "tests/unit/broker/test_topic_requests.py",
         "web": "tests/unit/http_api/test_http.py",
     }
     assert set(elsewhere.values()) <= set(QUICK)
