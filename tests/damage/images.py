@@ -59,7 +59,7 @@ def write_files(home, files):
         (home / name).write_bytes(data)
 
 
-def _read_files(home):
+def read_files(home):
     """Read all files until two passes agree, because background threads may be writing."""
     before = None
     while True:
@@ -153,7 +153,7 @@ class _Workload:
 
     def image(self, stop=""):
         machine, history = self.machine, list(self._history)
-        self._history.append(files := _read_files(machine.home))
+        self._history.append(files := read_files(machine.home))
         return Image(machine.home, self._engine, stop, files, history, machine.metadata(), deepcopy(machine.ledgers))
 
 

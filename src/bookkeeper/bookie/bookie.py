@@ -38,6 +38,7 @@ from ..security.settings import BookieSecurity, ClientSecurity
 from ..security.tls import TlsContext, expiries
 from ..types import BookieId
 from ..version import __version__
+from .checked_ledgers import CheckedLedgers
 from .disk_failures import MAX_RESTARTS, DiskFailures, ledgers_in
 from .file_names import current
 from .host import dirty, fence_marker, inodes, substitutes
@@ -337,12 +338,14 @@ class Bookie:
             log.warning("%s is out of use, and %s replaces it: see docs/recover/disk.md", root, path)
         self._config = config = substitutes.applied(config, self.substitutes)
         self._directories = directories = Directories.of(config)
+        checked = CheckedLedgers(runtime, [*dict.fromkeys(map(current, (*directories.ledger, *directories.all)))])
+        checked.load()
         directories.prepare(runtime.files, allow_shared_partition=config.allowMultipleDirsUnderSameDiskPartition)
         inodes.release_if_scarce(runtime.files, directories.all)
         self._stamp = await check_cookies(runtime.files, driver, config, directories, identity)
         self._mixed = check_mounts(runtime, config)
         self._instance_id = await driver.admin.instance_id() or ""
-        self._parts = build(runtime, config, directories, driver, identity, self._fail)
+        self._parts = build(runtime, config, directories, driver, identity, checked, self._fail)
         return self._parts
 
     async def _identify(self) -> Identity:
@@ -525,6 +528,7 @@ class Bookie:
         if self._stamp is not None:
             await self._stamp.write()
         if await parts.storage.needs_integrity_check():
+            parts.checked_ledgers.clear()
             await BookieRecords(parts.driver).announce_refill(parts.identity.bookie_id, first_round=True)
 
     def _start_refill(self, parts: Parts) -> None:

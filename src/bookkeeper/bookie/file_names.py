@@ -14,6 +14,7 @@ Each configured directory keeps its data in the subdirectory `current`:
     journal-reserve                       see `journal.space`
     reserved-inodes                       see `node.inodes`
     DELETED_FENCES                        see `deleted_fences`
+    CHECKED_LEDGERS                       see `checked_ledgers`
     LABEL                                 see `node.labels`
     run-bookkeeper-disks-unpack-fences.txn    see `node.fence_marker`
     DIRTY, BOOKIE_STATUS, VERSION         see `node.dirty`, `node.status_file`, `node.cookies`
@@ -40,6 +41,7 @@ TEMPORARY_FILE = "TEMPORARY"
 
 DIRTY_FILE = "DIRTY"
 LABEL_FILE = "LABEL"
+CHECKED_LEDGERS = "CHECKED_LEDGERS"
 REPLACES_FILE = "REPLACES"
 STATUS_FILE = "BOOKIE_STATUS"
 JOURNAL_SUFFIX = ".txn"

@@ -9,6 +9,7 @@ from functools import partial
 from ..config import ServerConfiguration
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime, TaskScope
+from .checked_ledgers import CheckedLedgers
 from .checkpoint import Checkpointer
 from .deleted_fences import DeletedFences
 from .file_names import current, mark_name
@@ -55,6 +56,7 @@ class Parts:
     generations: Generations
     stalls: StallWatch
     deleted_fences: DeletedFences
+    checked_ledgers: CheckedLedgers
 
 
 def build(
@@ -63,6 +65,7 @@ def build(
     directories: Directories,
     driver: MetadataDriver,
     identity: Identity,
+    checked_ledgers: CheckedLedgers,
     fail: Fail,
 ) -> Parts:
     """Build a bookie's components. Blocks. `driver` must be open. Raises `ConfigurationError` if the storage engine's
@@ -99,7 +102,7 @@ def build(
     stalls = StallWatch(runtime, config, directories, pending, storage.cache_is_full, state.on_stall, failed)
     return Parts(
         driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard,
-        generations, stalls, deleted,
+        generations, stalls, deleted, checked_ledgers,
     )  # fmt: skip
 
 

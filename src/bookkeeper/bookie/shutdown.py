@@ -1,7 +1,8 @@
 """Closes a bookie's components in order, within a time limit (spec bookie-server §1.10).
 
 A clean shutdown unregisters, drains the adds in flight, closes the connections, checkpoints, closes the journals and
-the storage, and removes the DIRTY marker. Nothing is acknowledged after the journals are closed.
+the storage, removes the DIRTY marker and saves the checked ledgers. Nothing is acknowledged after the journals are
+closed.
 
 After a failure, connections are dropped first and there is no checkpoint. The DIRTY marker stays, and the next start
 recovers from disk.
@@ -118,6 +119,8 @@ class Shutdown:
         await self._guard(parts.generations.close(), "labels")
         if orderly and flushed:
             dirty.clear(self._runtime.files, self._config.ledgerDirectories)
+            if not parts.storage.was_damaged:
+                parts.checked_ledgers.save()
 
     async def _guard(self, closing: Awaitable[None], what: str) -> bool:
         """Wait for a component to close. On failure, log it, record it for the exit code and return False."""

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -241,6 +242,10 @@ class Files(ABC):
 
     @abstractmethod
     def size(self, path: str) -> int: ...
+
+    def modified(self, path: str) -> int:
+        """A number that changes when a file's content does, such as the time of its last modification."""
+        return zlib.crc32(self.read_bytes(path))
 
     def stored_size(self, path: str) -> int:
         """A file's size without its holes."""

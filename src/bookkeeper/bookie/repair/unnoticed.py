@@ -5,7 +5,8 @@ lacks the end of a fragment. The auditor checks those ends, but it is off by def
 own, and marks the ledgers for `missed`.
 
 A gap can also lie within a fragment: recovery writes only the last entries again, and Java's writers never mark. No
-sample finds that, so every bookie compares its index with the metadata, whether or not there is an auditor.
+sample finds that, so every bookie compares its index with the metadata, whether or not there is an auditor. A
+closed ledger without a gap is not compared again for a month (`checked_ledgers`).
 
 Neither check is urgent, so each takes only a small share of the event loop, in steps of a few ledgers.
 """
@@ -19,12 +20,13 @@ from contextlib import aclosing, suppress
 from itertools import islice
 
 from ...errors import BookKeeperError, CorruptMetadata, CorruptStorageError, LimboError, NoSuchLedger
+from ...metadata.api import Versioned
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.lost_entries import lost_entries
 from ...metadata.restores import RestoreRecords
 from ...metadata.walking import concurrently, records
 from ...runtime import Runtime, TaskScope, guarded
-from ...runtime.steps import LoopShare, in_steps
+from ...runtime.steps import LoopShare
 from ...types import BookieId
 from ..parts import Parts
 from . import assignment
@@ -48,7 +50,7 @@ class UnnoticedGaps:
     def __init__(self, runtime: Runtime, parts: Parts) -> None:
         self._runtime, self._parts, self._storage = runtime, parts, parts.storage
         self._own = parts.identity.bookie_id
-        self._complete: set[int] = set()  # closed ledgers, which need no second comparison
+        self._checked = parts.checked_ledgers
 
     def start(self, scope: TaskScope) -> None:
         """Check after each registration and once a day. The comparison can take hours, so it has its own task."""
@@ -93,25 +95,25 @@ class UnnoticedGaps:
         """Compare the stored ledgers with their metadata, newest first. Returns False as `_check_ends` does."""
         if await self._must_wait():
             return False
-        complete, due = set(), []
-        async for part in in_steps(list(self._storage.ledgers())):
-            complete.update(self._complete.intersection(part))
-            due += [each for each in part if each not in complete]
-        self._complete, share = complete, LoopShare(self._runtime, LOOP_SHARE)
-        due.sort(reverse=True)
+        due, share = await self._checked.due(self._storage.ledgers()), LoopShare(self._runtime, LOOP_SHARE)
+        due.reverse()
         for start in range(0, len(due), LEDGERS_PER_STEP):
             await share.pause(LEDGERS_PER_STEP / LEDGERS_PER_SECOND)
             for record in filter(None, await concurrently(map(self._read, due[start : start + LEDGERS_PER_STEP]))):
                 with suppress(LimboError, CorruptStorageError):
-                    if await self._has_gap(record, share):
-                        await self._mark(record.ledger_id)
-                    elif record.closed:
-                        self._complete.add(record.ledger_id)
+                    if not self._checked.confirm(record):
+                        await self._compare(record, share)
         return True
 
-    async def _read(self, ledger_id: int) -> LedgerMetadata | None:
+    async def _compare(self, record: Versioned[LedgerMetadata], share: LoopShare) -> None:
+        if await self._has_gap(record.value, share):
+            await self._mark(record.value.ledger_id)
+        elif record.value.closed:
+            self._checked.add(record)
+
+    async def _read(self, ledger_id: int) -> Versioned[LedgerMetadata] | None:
         try:
-            return (await self._parts.driver.ledgers.read(ledger_id)).value
+            return await self._parts.driver.ledgers.read(ledger_id)
         except (NoSuchLedger, CorruptMetadata):
             return None
 

@@ -72,7 +72,7 @@ class LedgerStorage:
         """The rate limiter, in bytes per second, shared by all tasks that restore entries from other bookies."""
         self._ledger_collector: LedgerCollector | None = None
         self._collector: GarbageCollector | None = None
-        self._closed = False
+        self._closed = self._has_read_damage = False
         self._deletion_listener: Callable[[int], None] | None = None
         self._failure_listener: Callable[[BaseException], None] | None = None
         self._damage_listener: Callable[[int, int], None] | None = None
@@ -181,7 +181,13 @@ class LedgerStorage:
         """Call `listener(ledger_id, entry_id)` when a read finds a damaged entry."""
         self._damage_listener = listener
 
+    @property
+    def was_damaged(self) -> bool:
+        """Whether a read has met a damaged entry since `open`, or a part of the index was found damaged."""
+        return self._has_read_damage or any(directory.locations.was_damaged for directory in self._directories)
+
     def _is_damaged(self, ledger_id: int, entry_id: int) -> None:
+        self._has_read_damage = True
         if self._damage_listener is not None:
             self._damage_listener(ledger_id, entry_id)
 

@@ -215,6 +215,9 @@ class RealFiles(Files):
     def size(self, path: str) -> int:
         return os.stat(path).st_size
 
+    def modified(self, path: str) -> int:
+        return os.stat(path).st_mtime_ns
+
     def stored_size(self, path: str) -> int:
         stat = os.stat(path)
         if stat.st_blocks * 512 >= stat.st_size:

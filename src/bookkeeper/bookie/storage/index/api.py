@@ -31,6 +31,9 @@ class IndexDamagedError(CorruptStorageError):
 class StorageIndex(ABC):
     """Maps entries to their locations in the entry logs, and stores ledger attributes. Location 0 means no entry."""
 
+    was_damaged = False
+    """Whether `repair` has had anything to rebuild."""
+
     @abstractmethod
     def load(self) -> dict[int, LedgerData]:
         """Read the stored state of every ledger, such as its master key. Called once, before any other method."""

@@ -254,6 +254,7 @@ class FileIndex(StorageIndex):
         return self.table.entry_count
 
     def repair(self) -> None:
+        self.was_damaged |= bool(self.table.damaged)
         repair(self.table, lambda path: log.debug("reading %s", path))
 
     def sync(self) -> None:
