@@ -149,6 +149,8 @@ nav:
       - docs/upgrade/returning.md
       - docs/upgrade/operating-system.md
       - docs/upgrade/shadowed-topics.md
+      - docs/upgrade/from-0.5.md
+      - docs/upgrade/returning-to-0.5.md
       - docs/upgrade/from-0.4.md
       - docs/upgrade/from-earlier.md
       - CHANGELOG.md

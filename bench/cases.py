@@ -121,7 +121,12 @@ CASES = {
         "CPU time of Python, Fetch and Spark reads, and of a search by time",
         {"baseline": None, "pairs": 4, "scale": 1.0},
     ),
-    "kafka": Case("kafka.protocol", "our broker against Apache Kafka", {"pairs": 2, "seconds": 15.0, "warm": 150.0}),
+    "kafka": Case(
+        "kafka.protocol",
+        "our broker against Apache Kafka",
+        {"baseline": None, "pairs": 2, "seconds": 15.0, "warm": 150.0},
+    ),
+    "startup": Case("startup", "a blocking script's time up to its first append", {"baseline": None, "pairs": 9}),
     "broker": Case(
         "kafka.broker",
         "our broker with ACLs, compaction, many partitions and transactions",

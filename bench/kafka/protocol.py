@@ -1,11 +1,12 @@
 """The same Kafka client on our broker and on warm Apache Kafka, with synced and with default topics.
 
-Our broker has three bookies and SQLite. The servers' CPU time includes the bookies'.
+Our broker has three bookies and SQLite, and so has the baseline's. The servers' CPU time includes the bookies'.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -16,12 +17,16 @@ from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.metadata.format_level import mark_new_cluster
 
 from .. import meter
+from ..programs.kafka_client import KEYED_RATES
 from ..results import Figures
 from ..run import Run
 from ..servers import OURS, SMALL_CACHES, Cluster, System, connected
 from . import apache, topics
 
 FILLER_BYTES = 900_000
+STEADY, MAX_WARMING_ROUNDS = 0.95, 12
+"""Kafka is warm for small requests once a round needs at least this share of the previous one's CPU time."""
+
 _TOPICS = map("bench-{}".format, count())
 
 
@@ -35,6 +40,7 @@ class Endpoint:
     """Topics are created with `flush.messages=1`."""
     cached_bytes: int = 0
     """This much is written to another topic before a backlog is read, so that none of it is in the tail cache."""
+    uri: str = ""
 
     def measure(self, workload: str, size: int, seconds: float) -> Figures:
         """Run a workload of `bench.programs.kafka_client` on a new topic."""
@@ -64,32 +70,73 @@ def our_cluster(run: Run, system: System = OURS, store: str = "sqlite") -> Clust
     return run.hold(Cluster(system, run.directory() / "cluster", store=store, **SMALL_CACHES))
 
 
-def cluster_with_transactions(run: Run, store: str = "sqlite") -> Cluster:
+def cluster_with_transactions(run: Run, store: str = "sqlite", system: System = OURS) -> Cluster:
     """Return a cluster with this release's formats. The others lack them, so that any baseline can use them."""
 
     async def mark() -> None:
         async with connected(cluster.uri) as driver:
             await mark_new_cluster(driver)
 
-    cluster = our_cluster(run, store=store)
+    cluster = our_cluster(run, system, store)
     asyncio.run(mark())
     return cluster
 
 
+def _ours(run: Run) -> dict[str, Endpoint]:
+    found = {}
+    for system in run.checkouts:
+        cluster = cluster_with_transactions(run, system=system)
+        broker, servers = run.hold(cluster.broker())
+        pids, cached = [broker.pid, *cluster.pids], BrokerConfiguration().tail_cache_bytes
+        found[system.name] = Endpoint(servers, pids, cached_bytes=cached, uri=cluster.uri)
+    return found
+
+
 def _endpoints(run: Run) -> dict[str, Endpoint]:
-    cluster = cluster_with_transactions(run)
-    broker, servers = run.hold(cluster.broker())
-    ours = Endpoint(servers, [broker.pid, *cluster.pids], cached_bytes=BrokerConfiguration().tail_cache_bytes)
+    ours = run.shared(_ours)
     kafka = Endpoint(*run.hold(apache.brokers(run.directory())), synced=True)
     # A JVM compiles code by the number of calls, so small requests come first.
     for workload, share in (("alone", 0.25), ("tail", 0.2), ("write", 0.35), ("read", 0.1), ("follow", 0.1)):
         kafka.measure(workload, 100, run.options.warm * share)
-    return {OURS.name: ours, "Kafka, synced": kafka, "Kafka, default": replace(kafka, synced=False)}
+    return ours | {"Kafka, synced": kafka, "Kafka, default": replace(kafka, synced=False)}
 
 
 def compare(row: str, workload: str, size: int, run: Run) -> None:
     sides = run.shared(_endpoints).items()
     run.compare(row, {name: partial(each.measure, workload, size, run.options.seconds) for name, each in sides})
+
+
+def _warm_keyed(run: Run) -> None:
+    kafka, before = run.shared(_endpoints)["Kafka, default"], math.inf
+    for _ in range(MAX_WARMING_ROUNDS):
+        cost = kafka.measure("keyed 5000", EVENT_BYTES, run.options.warm / 5)["servers' CPU µs"]
+        if cost >= STEADY * before:
+            return
+        before = cost
+    run.results.notes.append("Kafka's CPU time for keyed events was still falling after its warm-up")
+
+
+def compare_keyed(row: str, run: Run) -> None:
+    run.shared(_warm_keyed)
+    compare(row, KEYED[row], EVENT_BYTES, run)
+
+
+def native_readers(run: Run) -> None:
+    """Compare the checkouts' CPU time to read what a producer has written, in Python and as Spark's workers do."""
+
+    def read(system: System, way: str) -> Figures:
+        uri = f"distributedlog-{endpoints[system.name].uri}?namespace=/streams"
+        found = system.run("bench.programs.read_stream", way, uri, f"{topic}/0").json()
+        return {"CPU µs per record": found["ms"] * 1000 / found["result"]}
+
+    endpoints = run.shared(_ours)
+    for workload, what in ("write", "random"), ("write JSON", "JSON with zstd"):
+        topic = next(_TOPICS)
+        for each in endpoints.values():
+            each.run_client(workload, topic, EVENT_BYTES, run.options.seconds / 10)
+        for way in "python", "spark":
+            sides = {system.name: partial(read, system, way) for system in run.checkouts}
+            run.compare(f"Native reader, {way}, {EVENT_BYTES} B, {what}", sides)
 
 
 def _warm_transactions(run: Run) -> None:
@@ -106,6 +153,9 @@ TRANSACTIONS = {
     "Transactions of 100 ms over six partitions, 100 B; latency of the commit": "transact",
     "Transactions of six records every 100 ms; latency from the first record": "small transactions",
 }
+EVENT_BYTES = 250
+KEYED = {f"Keyed events on 24 partitions, {rate:,}/s": f"keyed {rate}" for rate in KEYED_RATES}
+KEYED["Keyed events on 24 partitions, two per request"] = "keyed pairs"
 WORKLOADS = {
     "Produce in batches, 100 B": ("write", 100),
     "Produce in batches, 1 KB": ("write", 1024),
@@ -118,3 +168,4 @@ WORKLOADS = {
 }
 PARTS = {row: partial(compare, row, *workload) for row, workload in WORKLOADS.items()}
 PARTS |= {row: partial(compare_transactions, row) for row in TRANSACTIONS}
+PARTS |= {row: partial(compare_keyed, row) for row in KEYED} | {"Native readers": native_readers}

@@ -1,7 +1,7 @@
 """A Kafka client that prints its figures as JSON. Takes the workload and the fields of `Work`.
 
-Transactions span six partitions, and the other workloads use one.
-Producers wait for all in-sync replicas. Those that batch are idempotent and linger for up to 5 ms.
+Keyed events go to 24 partitions with the client's default settings. Transactions span six partitions, and the other
+workloads use one. Producers wait for all in-sync replicas. Those that batch are idempotent and linger for up to 5 ms.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ import os
 import sys
 import time
 from collections import deque
+from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import NamedTuple
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from bookkeeper.cli.latency import Latencies
@@ -27,6 +29,7 @@ TAIL_RATE = 1000
 BATCHING = {"linger.ms": 5, "batch.size": 1_000_000, "queue.buffering.max.messages": 200_000}
 
 TRANSACTION_PARTITIONS, COMMIT_SECONDS, TIMEOUT_SECONDS = 6, 0.1, 300
+KEYED_PARTITIONS, KEYED_RATES, PAIRS_IN_FLIGHT = 24, (1000, 5000, 20_000), 2000
 TRANSACTION_LOG = "__transaction_state"
 
 Found = dict[str, float]
@@ -94,6 +97,36 @@ def write_json(work: Work) -> Found:
         producer.flush()
         total += len(events)
     return {"total": total}
+
+
+def keyed(rate: float | None, work: Work) -> Found:
+    """Send keyed events at a fixed rate, where latency counts from the time at which each was due. Without a rate,
+    send them as fast as possible in requests of two."""
+    settings = {} if rate else {"batch.num.messages": 2, "queue.buffering.max.messages": PAIRS_IN_FLIGHT}
+    producer, body, total = Producer({"bootstrap.servers": work.servers, **settings}), os.urandom(work.size), 0
+    failed: list[object] = []
+
+    def done(error: object, message: Message) -> None:
+        if error:
+            failed.append(error)
+        elif rate:
+            latency.record(time.perf_counter() - began - int(message.key() or 0) / rate)
+
+    for partition in range(KEYED_PARTITIONS):
+        producer.produce(work.topic, body, partition=partition)
+    producer.flush()
+    for seconds in (WARM_SECONDS, work.seconds):
+        count, began, latency = 0, time.perf_counter(), Latencies()
+        while (elapsed := time.perf_counter() - began) < seconds:
+            with suppress(BufferError):
+                while not rate or count < elapsed * rate:
+                    producer.produce(work.topic, body, b"%d" % count, callback=done)
+                    count += 1
+            producer.poll(0.001)
+        producer.flush()
+        took, total = time.perf_counter() - began, total + count
+    assert not failed, failed[:3]
+    return {**(latency.summary() if rate else {}), "rate": count / took, "total": total}
 
 
 def new_consumer(work: Work) -> Consumer:
@@ -229,14 +262,18 @@ def small_transactions(work: Work) -> Found:
 
 WORKLOADS = {"write": write, "read": read, "follow": follow, "alone": alone, "tail": lambda w: asyncio.run(tail(w))}
 WORKLOADS["write JSON"] = write_json
+KEYED = {f"keyed {rate}": partial(keyed, rate) for rate in KEYED_RATES} | {"keyed pairs": partial(keyed, None)}
 TRANSACTIONAL = {"transact": transact, "small transactions": small_transactions}
 
 
 def main(workload: str, servers: str, topic: str, size: str, seconds: str, synced: str) -> None:
     work = Work(servers, topic, int(size), float(seconds), synced == "True")
     if workload != "read":
-        create_topic(work, TRANSACTION_PARTITIONS if workload in TRANSACTIONAL else 1)
-    print(json.dumps((WORKLOADS | TRANSACTIONAL)[workload](work)))
+        partitions = (
+            TRANSACTION_PARTITIONS if workload in TRANSACTIONAL else KEYED_PARTITIONS if workload in KEYED else 1
+        )
+        create_topic(work, partitions)
+    print(json.dumps((WORKLOADS | KEYED | TRANSACTIONAL)[workload](work)))
 
 
 if __name__ == "__main__":

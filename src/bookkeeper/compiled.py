@@ -29,7 +29,8 @@ SOURCES = (
     "bookie/storage/packing.py",
     "bookie/storage/write_cache.py",
     "broker/encoding/codec.py",
-    "broker/encoding/transcode.py",
+    "broker/encoding/produced.py",
+    "broker/partitions/outages.py",
     "client/adds/sender.py",
     "client/wire/add_channel.py",
     "client/wire/send_queue.py",
@@ -41,6 +42,7 @@ SOURCES = (
     "protocol/v3/bulk.py",
     "quorum/window.py",
     "streams/formats/record_starts.py",
+    "streams/formats/transcode.py",
 )
 """The compiled modules. None may define a public class: compiled classes cannot be patched or subclassed."""
 

@@ -105,7 +105,9 @@ def is_secret(key: str) -> bool:
 class Settings(BaseModel):
     """Base class of the immutable, validated configurations."""
 
-    model_config = ConfigDict(extra="ignore", frozen=True, validate_default=False, hide_input_in_errors=True)
+    model_config = ConfigDict(
+        extra="ignore", frozen=True, validate_default=False, hide_input_in_errors=True, defer_build=True
+    )
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any], *, source: str = "configuration") -> Self:

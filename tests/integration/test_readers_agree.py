@@ -66,6 +66,7 @@ KINDS = (
     "compressed",
     "cached",
     "produced",
+    "whole",
 )
 
 
@@ -187,6 +188,13 @@ class Case:
         self.stored[7] = self.record(7, 2_000_000)
         self.cached(**{"compression.type": "zstd", "message.max.bytes": 4 << 20})
         self.namespace.recover(self.name, lock_timeout=60)
+
+    def whole(self):
+        """A broker's completed segment, whose batches are large enough to be stored as they came."""
+        self.stored = {at: self.record(at, 1000) for at in self.stored}
+        self.cached(**{"compression.type": "snappy"})
+        self.namespace.recover(self.name, lock_timeout=60)
+        assert self.namespace.info(self.name).segments[0].holds_batches
 
     def consumer(self):
         settings = {"group.id": "g", "enable.auto.commit": False, "enable.partition.eof": True, "fetch.wait.max.ms": 10}

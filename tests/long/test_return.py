@@ -1,6 +1,6 @@
 """Three secure nodes of 0.5.0 go to this release, back and forward again under load, and then switch formats.
 
-The steps are those of docs/upgrade/upgrading.md and docs/upgrade/returning.md.
+The steps are those of docs/upgrade/from-0.5.md and docs/upgrade/returning-to-0.5.md.
 """
 
 import asyncio

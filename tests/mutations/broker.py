@@ -6,9 +6,11 @@ from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups import coordinator
 from bookkeeper.broker.partitions import appender, partition, producers
+from bookkeeper.client.adds.waiters import Confirmations
 from bookkeeper.metadata.transactions import TreeTransaction
 from bookkeeper.streams.producer_state import StoredProducers
 from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.writing import segment_writer
 from bookkeeper.topics import lists
 from tests.simulation.topic_races import Case, run_case
 from tests.unit.broker import test_producers as scripts
@@ -39,6 +41,16 @@ def batches_are_acknowledged_when_queued(monkeypatch):
         done(-1)
 
     monkeypatch.setattr(appender.Appender, "append", at_once)
+
+
+@mutation(BROKER)
+def entries_are_confirmed_when_sent(monkeypatch):
+    def at_once(ledger, payload, confirmations, append=segment_writer.append_if_ready):
+        if is_sent := append(ledger, payload, Confirmations(lambda: None)):
+            confirmations.set_result(ledger.last_add_pushed)
+        return is_sent
+
+    monkeypatch.setattr(segment_writer, "append_if_ready", at_once)
 
 
 @mutation(BROKER)

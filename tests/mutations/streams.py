@@ -158,8 +158,8 @@ def pipelined_records_are_acknowledged_when_sent(monkeypatch: pytest.MonkeyPatch
 
     send = Sender._send
 
-    async def at_once(self: Sender, batch: Any) -> None:
-        await send(self, batch)
+    def at_once(self: Sender, segment: Any, batch: Any) -> None:
+        send(self, segment, batch)
         if self._in_flight:
             self._requeue(self._segment.packer.records)
 

@@ -1,7 +1,9 @@
 """Mutations of Kafka's transactions. Most are faults that other brokers have shipped."""
 
 from bookkeeper.broker.groups.coordinator import Coordinator
+from bookkeeper.broker.partitions.backlog import BatchCollector
 from bookkeeper.streams.compaction.source import Source
+from bookkeeper.streams.formats.visibility import ALL_VISIBLE
 from bookkeeper.streams.reading import extents
 from bookkeeper.streams.reading.decisions import Decisions
 from bookkeeper.topics.transactions import coordinator, losses, rules
@@ -31,6 +33,16 @@ def an_abort_is_decided_before_it_is_applied(monkeypatch):
 @mutation(runs("aborted read"))
 def a_new_leader_forgets_open_transactions(monkeypatch):
     monkeypatch.setattr(Decisions, "first_undecided", returning(None))
+
+
+@mutation(runs("aborted read"))
+def a_stored_batch_is_served_although_it_is_hidden(monkeypatch):
+    def add_whole(self, entry, add=BatchCollector._add_whole):
+        hidden, self.visibility = self.visibility, ALL_VISIBLE
+        added, self.visibility = add(self, entry), hidden
+        return added
+
+    monkeypatch.setattr(BatchCollector, "_add_whole", add_whole)
 
 
 @mutation(runs("aborted read"))

@@ -51,6 +51,8 @@ def test_the_previous_release_stops_at_the_first_transaction(tmp_path):
             f"distributedlog-{cluster.uri}?namespace=/streams",
             {"bootstrap.servers": cluster.bootstrap_servers},
         )
+        with bookkeeper.sync.open_namespace(uri) as ns:
+            ns.topics.create("t", configs={"store.producer.batches": "false"})
         plain, producer = ck.Producer(settings), ck.Producer(settings | {"transactional.id": "p"})
         plain.produce("t", b"plain")
         assert not plain.flush(120)

@@ -55,15 +55,16 @@ async def tear_batches(self, send=SegmentWriter.send):
     """All brokers lose power before the last entry of a batch is sent. Random faults almost never hit that moment."""
     torn = []
 
-    async def send_a_part(writer, entries):
+    def send_a_part(writer, entries):
         if writer not in torn:
             if len(entries) > 2:
                 torn.append(writer)
                 entries = entries[:-1]
-            await send(writer, entries)
+            send(writer, entries)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(appender, "ENTRY_BYTES", 1)
+        patch.setattr(appender.Appender, "_is_kept_whole", lambda *_: False)  # such a batch is a single entry
         patch.setattr(SegmentWriter, "send", send_a_part)
         await asyncio.sleep(2)
         for name in self.brokers.names:

@@ -11,9 +11,9 @@ from functools import cache
 from pathlib import Path
 
 import bookkeeper.sync
-from bookkeeper.sync import derived, kafka
+from bookkeeper.sync import derived, kafka, ledger_calls, stream_calls
 
-MODULES = (derived, kafka)
+MODULES = (derived, kafka, ledger_calls, stream_calls)
 
 
 @cache

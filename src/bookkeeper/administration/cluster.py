@@ -10,7 +10,7 @@ from ..client.arguments import wrong_type
 from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout
 from ..metadata.api import Mode
 from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import create_cluster, raise_format_level, require_current_nodes
+from ..metadata.format_level import create_cluster, raise_format_level, require_nodes
 from ..namespace.opening import open_namespace
 from ..streams.names.discovery import find_namespaces
 from ..topics.upgrade import check_upgrade, upgrade_namespace
@@ -92,7 +92,7 @@ class Cluster(Operations):
     async def upgrade(self, *, namespaces: Sequence[str] = ()) -> tuple[str, ...]:
         """Switch the running cluster to this release's formats for good, and return the namespaces that were converted.
 
-        Brokers, jobs and tools up to release 0.5.0 can then fail when they use topics or groups. `namespaces` adds
+        Brokers, jobs and tools up to release 0.6.0 can then fail when they use topics or groups. `namespaces` adds
         those that a search of the store does not find, by path or address. Run it again after an interruption.
 
         Raises `OldBrokerError`, and changes nothing, while a broker of such a release is registered, and
@@ -110,7 +110,7 @@ class Cluster(Operations):
                         raise
             for namespace in opened:
                 await check_upgrade(namespace)
-            await require_current_nodes(self._driver)
+            await require_nodes(self._driver)
             await raise_format_level(tree, await cluster_directory(self._driver))
             return tuple([each.path for each in opened if await upgrade_namespace(each)])
 

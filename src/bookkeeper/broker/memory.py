@@ -21,7 +21,7 @@ class Pool:
 
     @property
     def free(self) -> int:
-        return max(self.limit - self.used, 0)
+        return self.limit - self.used if self.used < self.limit else 0
 
     def take(self, size: int) -> None:
         self.used += size

@@ -7,7 +7,7 @@ three zeros, and `bytes` is an iterable of payloads.
 from __future__ import annotations
 
 import operator
-from collections.abc import AsyncIterable, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
@@ -151,3 +151,28 @@ def entry_id_list(entry_ids: Iterable[int]) -> list[int]:
         return list(map(operator.index, listed))
     except TypeError as error:
         raise WrongTypeError(f"entry ids must be integers: {error}") from None
+
+
+def chunks(
+    payloads: Iterable[Payload], checked: Callable[[Payload], bytes], max_count: int, max_bytes: int
+) -> Iterator[list[bytes]]:
+    """Validate payloads and yield them in lists of limited count and size. If validation or iteration fails, the
+    payloads collected so far are yielded before the error is raised."""
+    chunk: list[bytes] = []
+    size = 0
+    try:
+        for data in payloads:
+            payload = checked(data)
+            chunk.append(payload)
+            size += len(payload)
+            if len(chunk) >= max_count or size >= max_bytes:
+                yield chunk
+                chunk, size = [], 0
+    except GeneratorExit:
+        raise
+    except BaseException:
+        if chunk:
+            yield chunk
+        raise
+    if chunk:
+        yield chunk

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterat
 
 from ..errors import BKError, LedgerClosedError, from_code
 from ..runtime.loop_thread import thread_ident
+from .adds.waiters import Confirmations
 from .arguments import Payload, check_new_entry_id, check_payloads
 from .wire.results import OK
 from .writable import WritableLedger
@@ -157,6 +158,24 @@ def append_many_steps(
 ) -> tuple[Callable[[Iterable[Payload], list[int]], Awaitable[None]], Callable[[list[int]], Awaitable[None]]]:
     """Return the sending and the confirming half of `append_many`, which the blocking writer calls separately."""
     return writer._send_many, writer._confirm_many
+
+
+def append_if_ready(writer: LedgerWriter, payload: bytes, confirmations: Confirmations) -> bool:
+    """Like `append_nowait` without a future, for a caller on the writer's loop. Return False under backpressure."""
+    if len(payload) > writer._unchecked_limit:
+        writer._check_appendable(payload)
+    active = writer._active or writer._activate()
+    if is_ready := active.gate.try_enter():
+        active.sender.push(payload, confirmations)
+    return is_ready
+
+
+async def append_when_ready(writer: LedgerWriter, payload: bytes, confirmations: Confirmations) -> None:
+    """Like `append_soon` without a future."""
+    if not append_if_ready(writer, payload, confirmations):
+        active = writer._activated
+        await writer._enter(len(payload))
+        active.sender.push(payload, confirmations)
 
 
 class LedgerAdvWriter(WritableLedger):

@@ -1,6 +1,6 @@
 """Records that a cluster may use formats that earlier releases cannot read (spec broker §2.7).
 
-    <cluster directory>/formats    {"v": 1, "level": 2}
+    <cluster directory>/formats    {"v": 1, "level": 3}
 
 Applications and jobs do not register, so only an operator knows that no older one remains. A new cluster has none.
 """
@@ -20,9 +20,11 @@ from .tree import RecordTree
 
 log = logging.getLogger(__name__)
 
-FORMAT_LEVEL = 2
-"""The level of this release's formats. Level 1 excludes the releases up to 0.4.0, and level 2 those up to 0.5.0. A
-cluster without the record has level 0. `streams.features` lists what each level allows."""
+EXCLUDED_RELEASES = {1: "0.4.0", 2: "0.5.0", 3: "0.6.0"}
+"""The newest release that each level excludes. A cluster without the record has level 0."""
+
+FORMAT_LEVEL = max(EXCLUDED_RELEASES)
+"""The level of this release's formats. `streams.features` lists what each level allows."""
 
 UPGRADE_COMMAND = "bookkeeper metadata upgrade"
 
@@ -34,9 +36,13 @@ class _Record(NamedTuple):
 _FORMAT = RecordFormat(_Record, "format level")
 
 
+def format_level_path(directory: str) -> str:
+    return f"{directory}/formats"
+
+
 async def read_format_level(tree: RecordTree, directory: str) -> int:
     """Return the level of the cluster with this directory. Raises `MetadataError`."""
-    node = await tree.get(path := f"{directory}/formats", fresh=True)
+    node = await tree.get(path := format_level_path(directory), fresh=True)
     return 0 if node is None else _FORMAT.decode(node.data, path).level
 
 
@@ -44,7 +50,7 @@ async def raise_format_level(tree: RecordTree, directory: str, level: int = FORM
     """Allow the formats of a level, and return whether that is a change. Raises `MetadataError`."""
 
     async def store(tx: TreeTransaction) -> bool:
-        node = await tx.get(path := f"{directory}/formats")
+        node = await tx.get(path := format_level_path(directory))
         if is_lower := node is None or _FORMAT.decode(node.data, path).level < level:
             tx.put(path, _FORMAT.encode(_Record(level)))
         return is_lower
@@ -52,12 +58,14 @@ async def raise_format_level(tree: RecordTree, directory: str, level: int = FORM
     return await transact(tree, store)
 
 
-async def require_current_nodes(driver: MetadataDriver) -> None:
-    """Exclude older nodes with join files for good. Raises `UnsafeOperationError` instead while one is running."""
+async def require_nodes(driver: MetadataDriver, level: int = FORMAT_LEVEL) -> None:
+    """Raise `UnsafeOperationError` while a node with a join file runs a release that a level excludes. Otherwise keep
+    nodes of release 0.5.0 out for good. A later one may still start, but its broker cannot."""
     if isinstance(driver, HasNodes):
-        if older := sorted(name for name, level in (await driver.running_nodes()).items() if level < FORMAT_LEVEL):
+        if older := {name: own for name, own in (await driver.running_nodes()).items() if own < level}:
             raise UnsafeOperationError(
-                f"release 0.5.0 still runs on {', '.join(older)}: upgrade every node first. Nothing was changed"
+                f"release {EXCLUDED_RELEASES[max(*older.values(), 1) + 1]} still runs on {', '.join(sorted(older))}: "
+                "upgrade every node first. Nothing was changed"
             )
         await driver.exclude_older_nodes()
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from ..errors import AlreadyExistsError, ConfigurationError, NotFoundError, UnsafeOperationError
 from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import UPGRADE_COMMAND, read_format_level, require_current_nodes
+from ..metadata.format_level import UPGRADE_COMMAND, read_format_level, require_nodes
 from ..metadata.members import HasNodes
 from ..metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..namespace.namespace import Namespace
@@ -156,7 +156,7 @@ class Profiles:
     async def _issue(
         self, name: str, role: str | None, seconds: float | None, *, inherits: bool
     ) -> tuple[Issued, bytes]:
-        await require_current_nodes(self._cluster.driver)
+        await require_nodes(self._cluster.driver, Feature.PROFILE_ROLES.format_level)
         known = await (stored := await self._stored()).read()
         if len(FORMAT.encode(known)) > MAX_LIST_BYTES:
             raise UnsafeOperationError("the list of profiles is full: remove replaced files with `revoke --earlier`")

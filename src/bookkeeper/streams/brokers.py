@@ -18,7 +18,7 @@ RELEASES = "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
 LEVEL = len(RELEASES)
 """The feature level of this release."""
 
-FENCES = {level: f"this-namespace-needs-a-release-after-{RELEASES[level - 1]}" for level in range(1, 5)}
+FENCES = {level: f"this-namespace-needs-a-release-after-{RELEASES[level - 1]}" for level in range(1, LEVEL + 1)}
 """For a feature level: an empty record among the registrations. Brokers below that level cannot parse it, so they fail
 to start, and print its name."""
 

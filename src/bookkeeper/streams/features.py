@@ -36,7 +36,8 @@ class Feature(Enum):
     LISTS_IN_PARTS = "lists in parts", 3, 1
     TRANSACTIONS = "transactions", 3, 1
     CONSUMER_PROTOCOL = "group.protocol=consumer", 4, 2
-    CURRENT_FORMATS = "this release's formats", 4, 2
+    CURRENT_FORMATS = "this release's formats", 5, 3
+    STORED_BATCHES = "storing producers' batches as they came", 5, 3
     PARTITION_EPOCHS = "an epoch for each partition", 5, 0
     DECISION_RECEIPTS = "a receipt for every client's decisions", 0, 2
     SWEEPING = "removing records that release 0.5.0 relies on", 0, 2

@@ -21,7 +21,15 @@ from ..metadata.tree import Operation, RecordTree, Written
 from ..runtime.tasks import overlapped
 from .errors import SegmentLimitError
 from .formats.label import Kind, Label, LedgerLabel, StreamLabel
-from .formats.segment import PRODUCER_STATE, TAGGED, TIME_CONFIRMED, TRANSACTIONAL, SegmentMetadata, encode_segment
+from .formats.segment import (
+    PRODUCER_STATE,
+    TAGGED,
+    TIME_CONFIRMED,
+    WITH_BATCHES,
+    SegmentMetadata,
+    encode_segment,
+    for_transactions,
+)
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
@@ -74,6 +82,8 @@ class NamedSegments:
         """Status flags for the segments that `start` creates."""
         self.transactional = False
         """Whether new segments get the version for transactions. All do that follow such a segment."""
+        self.holds_batches = False
+        """Whether the segments that `start` creates get a version for Kafka's batches."""
         self.description: StreamLabel | None = None
         """The stream's part of each new segment's label. Without it, segments get no label."""
         self.attached: Sequence[SegmentMetadata] = ()
@@ -216,7 +226,7 @@ class NamedSegments:
         for segment in segments:
             tagged = reused or needs_tag(previous, segment.ledger_id)
             found.append(previous := replace(segment, status=segment.status | TAGGED) if tagged else segment)
-        return [replace(each, version=TRANSACTIONAL) for each in found] if self.transactional else found
+        return [*map(for_transactions, found)] if self.transactional else found
 
     async def _with_confirmed_times(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         now = await self._ledgers.clock.read()
@@ -354,7 +364,7 @@ class NamedSegments:
         """Start a segment through `commit`, which gets its record and the operations that hand its ledger over."""
         ledger, (_, allocator) = await self._allocate(), await self._loaded()
         segment = SegmentMetadata(ledger_id=ledger.id, first_txid=first_txid, number=number, status=self.new_status)
-        [segment] = await self._with_tags([segment])
+        [segment] = await self._with_tags([replace(segment, version=WITH_BATCHES) if self.holds_batches else segment])
         self._note(segment)
         guard, data, seen = await self._condition(), encode_segment(segment), self._readers_list.listing
         handover = [*allocator.offer(), self._recorded.link(ledger.id), *guard]

@@ -18,7 +18,7 @@ from ..record_format import RecordFormat, Style
 from .clock import UNKNOWN
 from .context import NamespaceContext
 from .errors import CorruptEntryError
-from .formats.entry import open_entry
+from .formats.entry import open_unconverted
 from .formats.kinds import CONTROL
 from .formats.producers import MARKER, SNAPSHOT, BatchMarker, ProducerState
 from .formats.records import HEADER, HEADER_SIZE, leading_control_size
@@ -141,7 +141,7 @@ async def state_records(
         while end > 0:
             start = max(end - count, 0)
             for entry in reversed(await ledger.read(start, end - 1)):
-                body = open_entry(memoryview(entry.data))
+                body = open_unconverted(memoryview(entry.data))
                 payload = bytes(body[HEADER_SIZE : leading_control_size(body)])
                 if payload.startswith((MARKER, SNAPSHOT)):
                     metadata, txid, _ = HEADER.unpack_from(body)

@@ -19,12 +19,16 @@ Names, arguments and errors match the asyncio API. Futures are `concurrent.futur
 - Switching threads costs more than an append, so appends are batched and iterators read ahead, within bounds.
 """
 
-from .admin import Admin, connect_admin
-from .client import BookKeeper, connect
-from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
-from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
-from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWriter, Subscriptions, open_namespace
-from .topics import TopicAdmin, TopicProducer
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from .admin import Admin, connect_admin
+    from .client import BookKeeper, connect
+    from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
+    from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
+    from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWriter, Subscriptions, open_namespace
+    from .topics import TopicAdmin, TopicProducer
 
 __all__ = [
     "AclAdmin",
@@ -48,3 +52,30 @@ __all__ = [
     "connect_admin",
     "open_namespace",
 ]
+
+_MODULES = {
+    "admin": "Admin connect_admin",
+    "client": "BookKeeper connect",
+    "kafka": "AclAdmin GroupAdmin TransactionAdmin UserAdmin",
+    "ledger": "LedgerAdvWriter LedgerReader LedgerWriter",
+    "streams": "Namespace StagedSegment Staging StreamReader StreamWriter Subscriptions open_namespace",
+    "topics": "TopicAdmin TopicProducer",
+}
+"""Each module is imported at the first use of one of its names, so that a script loads only what it needs."""
+
+
+def _load(name: str) -> Any:
+    for module, names in _MODULES.items():
+        if name == module:
+            return importlib.import_module(f"{__name__}.{module}")
+        if name in names.split():
+            return globals().setdefault(name, getattr(_load(module), name))
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # type checkers go by the imports above
+    __getattr__ = _load

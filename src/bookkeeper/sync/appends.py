@@ -35,7 +35,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from ..client.arguments import Payload, payload_bytes, wrong_type
+from ..client.arguments import Payload, chunks, payload_bytes, wrong_type
 from ..config import ClientConfiguration
 from ..errors import (
     BackpressureError,
@@ -46,7 +46,6 @@ from ..errors import (
     WrongLoopError,
 )
 from ..runtime.loop_thread import LoopEnded, LoopThread, new_lock
-from ..streams.writing.arguments import chunks
 from .blocking import Blocking, Deadline, until_closed
 
 log = logging.getLogger(__name__)

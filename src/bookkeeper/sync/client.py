@@ -16,8 +16,8 @@ from ..runtime.loop_thread import LoopThread
 from ..security.profiles import ProfilePath
 from ..types import DigestType
 from .blocking import Blocking, ClosedAtExit
-from .derived import BookKeeperCalls
 from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
+from .ledger_calls import BookKeeperCalls
 from .operations import Start
 
 

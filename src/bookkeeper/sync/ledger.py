@@ -22,7 +22,7 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.loop_thread import LoopThread
 from .appends import AppendQueue, Post, append_all
 from .blocking import ClosedAtExit, Deadline
-from .derived import ReadableCalls, WriterCalls
+from .ledger_calls import ReadableCalls, WriterCalls
 
 if TYPE_CHECKING:
     pass

@@ -61,7 +61,9 @@ from ..streams.writing.ownership import LossCallback
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
-from .derived import (
+from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
+from .operations import Start
+from .stream_calls import (
     NamespaceCalls,
     StagedSegmentCalls,
     StagingCalls,
@@ -69,8 +71,6 @@ from .derived import (
     StreamWriterCalls,
     SubscriptionsCalls,
 )
-from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
-from .operations import Start
 from .topics import TopicAdmin
 
 T = TypeVar("T")

@@ -56,7 +56,7 @@ class Admission:
         """Whether the writer is to give all records the current time."""
         self.numbers = _Numbers(topic)
         self._warn = warn
-        self._rules = RULES
+        self._rules = tuple(rule for rule in RULES if rule.check is not _keys or topic.compacts)
 
     def check(self, batch: BatchSummary, now: Clock) -> Violation | None:
         """Return why the batch is refused, if it is."""
@@ -112,7 +112,7 @@ def _timestamps(to: Admission, batch: BatchSummary, now: Clock) -> str | None:
 
 
 def _keys(to: Admission, batch: BatchSummary, _: Clock) -> str | None:
-    if batch.all_keyed or not to.topic.compacts:
+    if batch.all_keyed:
         return None
     return f"topic {to.topic.name} is compacted: give every record a key"
 

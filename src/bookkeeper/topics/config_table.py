@@ -9,6 +9,9 @@ MAX_INT, MAX_LONG = (1 << 31) - 1, (1 << 63) - 1
 
 TOPIC_ROLL_AGE = 7 * 86400.0
 
+STORE_BATCHES = "store.producer.batches"
+"""Kafka lacks this configuration. Its default depends on the metadata store."""
+
 
 class Kind(IntEnum):
     """The types of values, numbered as in DescribeConfigs."""
@@ -28,6 +31,7 @@ class Effect(Enum):
     ROLLING = auto()
     COMPACTION = auto()
     ADMISSION = auto()
+    FORMAT = auto()
 
 
 class Values(NamedTuple):
@@ -84,6 +88,7 @@ SETTINGS = {
     "message.timestamp.before.max.ms": Setting(
         _integer(0), MAX_LONG, Effect.ADMISSION, "log.message.timestamp.before.max.ms"
     ),
+    STORE_BATCHES: Setting(_BOOLEAN, "", Effect.FORMAT, level=5, portable=False),
     "compression.gzip.level": Setting(_integer(-1, 9), -1),
     "compression.lz4.level": Setting(_integer(1, 17), 9),
     "compression.type": Setting(_CODEC, "producer", broker_name="compression.type"),

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from ..streams.brokers import RELEASES
 from ..streams.features import Feature
 from ..streams.policies.compaction import CompactionPolicy
 from ..streams.policies.writing import WritePolicy
@@ -28,9 +29,6 @@ STREAM_ROLL_AGE = 7200.0
 """The default of `WritePolicy`, and up to release 0.4.0 also that of topics."""
 
 LEVELS = {name: setting.level for name, setting in SETTINGS.items() if setting.level}
-
-_RELEASES = "0.2.0", "0.3.0"
-"""By feature level."""
 
 RETENTION, ROLLING = frozenset(names_for(Effect.RETENTION)), frozenset(names_for(Effect.ROLLING))
 COMPACTING = names_for(Effect.COMPACTION)
@@ -73,7 +71,7 @@ def for_level(configs: Configs, level: int) -> dict[str, str | None]:
     for name in unknown:
         if configs[name] not in (None, str(SETTINGS[name].default)):
             raise InvalidTopicConfigError(
-                f"{name} cannot be set while a broker of release {_RELEASES[level]} runs: upgrade it first"
+                f"{name} cannot be set while a broker of release {RELEASES[level]} runs: upgrade it first"
             )
     return {**configs, **dict.fromkeys(unknown)}
 

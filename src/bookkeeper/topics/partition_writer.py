@@ -20,8 +20,7 @@ from ..streams.operations import Streams
 from ..streams.policies.writing import LARGEST_BODY, WritePolicy
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Confirm, Stream
-from ..streams.writing.accumulator import Positions
-from ..streams.writing.packing import EncodedEntry, EncodedRecords
+from ..streams.writing.packing import EncodedEntry
 from ..streams.writing.writer import StreamWriter
 from .deletions import LOCK_SECONDS
 
@@ -34,7 +33,6 @@ UNBOUNDED = 1 << 60
 """The queue limit of a group log. The real bound is that each connection has at most one change in flight."""
 
 Entry = EncodedEntry
-Acknowledgement = asyncio.Future[Positions]
 
 
 def writer_policy(stored: StreamPolicy) -> WritePolicy:
@@ -90,6 +88,8 @@ class PartitionWriter(_OwnedLog):
         super().__init__(stream, writer)
         self.keyed, self.schema = writer.core.keyed, writer.core.schema
         self.transactional = writer.core.sender.store.transactional
+        self.append = writer.core.send_encoded
+        """Sends or queues validated records. The caller applies backpressure."""
         self.clock = stream.context.ledgers.clock
 
     @classmethod
@@ -113,17 +113,24 @@ class PartitionWriter(_OwnedLog):
 
     @property
     def last_txid(self) -> int:
-        return self._writer.last_txid
+        return self._core.queue.txids.last
 
     @property
-    def open_segment(self) -> tuple[int, int]:
-        """The ledger id and size of the segment that is being written. Valid while records are being encoded."""
+    def open_segment(self) -> tuple[SegmentMetadata, int]:
+        """The segment that is being written, and its size. Valid while records are being encoded."""
         segment = self._core.open_segment
-        return segment.metadata.ledger_id, segment.size
+        return segment.metadata, segment.size
 
-    def append(self, records: EncodedRecords) -> Acknowledgement:
-        """Queue validated records. The caller applies backpressure."""
-        return self._core.append_encoded(records)
+    def allow_batches(self, allowed: bool) -> None:
+        """Choose whether later segments may hold producers' batches as they came."""
+        self._core.sender.store.holds_batches = allowed and self.keyed
+
+    async def apply_format(self) -> None:
+        """End the open segment if it has another format than a new one would."""
+        sender = self._core.sender
+        if sender.segment is not None and sender.segment.metadata.holds_batches != sender.store.holds_batches:
+            with suppress(BookKeeperError):  # a postponed roll is tried again, and a failed writer is replaced
+                await self.roll()
 
     def entry(self, body: bytes, count: int, codec: int) -> EncodedEntry:
         """Wrap `count` encoded records in a ledger entry, using LZ4 if the producer or stream asks for compression."""
@@ -132,7 +139,7 @@ class PartitionWriter(_OwnedLog):
         payload = encode_entry(body, compression, codec)
         if compression is Compression.LZ4 and len(payload) > len(body):
             payload = encode_entry(body, Compression.NONE, codec)
-        return EncodedEntry(payload, count, 1 if leading_control_size(body) else 0)
+        return payload, count, 1 if leading_control_size(body) else 0
 
     def set_rolling(self, stored: StreamPolicy) -> None:
         """Apply a policy's limits on the size and age of segments, starting with the open one."""

@@ -39,8 +39,9 @@ async def upgrade_namespace(namespace: Streams) -> bool:
     return any(converted)
 
 
-async def enable_consumer_protocol(namespace: Streams) -> bool:
-    """Exclude older brokers, or return False if the cluster is not upgraded. Raises `OldBrokerError`."""
-    if allowed := await namespace.context.features.is_upgraded_for(Feature.CONSUMER_PROTOCOL):
-        await exclude_old_brokers(namespace, Feature.CONSUMER_PROTOCOL)
+async def enable(namespace: Streams, feature: Feature) -> bool:
+    """Exclude the brokers that lack a feature, or return False if the cluster is not upgraded for it. Raises
+    `OldBrokerError`."""
+    if allowed := await namespace.context.features.is_upgraded_for(feature):
+        await exclude_old_brokers(namespace, feature)
     return allowed

@@ -7,12 +7,13 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from bookkeeper import Compression, WritePolicy
-from bookkeeper.broker.encoding.batches import GZIP, LZ4, SNAPPY, ZSTD, codec_of, compress
+from bookkeeper.broker.encoding.batches import codec_of, compress
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.read_ahead import KEEP_SECONDS
 from bookkeeper.client.readable import read_spans
 from bookkeeper.errors import BookieUnavailableError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
+from bookkeeper.streams.formats.kafka_batch import GZIP, LZ4, SNAPPY, ZSTD
 
 from .rig import simulated
 from .test_partitions import delete_records
@@ -86,7 +87,7 @@ async def test_a_compressed_batch_is_stored_compressed_and_fetched_with_its_code
 
 @simulated(tail_cache_bytes=0)
 async def test_records_that_do_not_shrink_are_fetched_uncompressed(k):
-    await k.create()
+    await k.create(store_producer_batches=False)
     values = [random.Random(1).randbytes(5000)]
     await k.produce(compressed(values, ZSTD))
     assert (codec_of(await fetch_bytes(k)), await k.values()) == (0, values)
@@ -111,7 +112,7 @@ async def test_a_backlog_is_read_from_the_bookies_once(k, entries_read, codec, s
 
 @simulated(tail_cache_bytes=0)
 async def test_a_compressed_fetch_is_filled_to_its_limit(k):
-    await k.create()
+    await k.create(store_producer_batches=False)
     for start in range(0, 3000, 50):
         await k.produce(compressed(events(start, start + 50), ZSTD))
     assert 4000 < len(await fetch_bytes(k, size=5000)) <= 5000

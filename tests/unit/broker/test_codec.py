@@ -10,12 +10,14 @@ from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from bookkeeper import KeyedRecord
 from bookkeeper.broker.access.sasl import Authentication, Users
-from bookkeeper.broker.encoding import codec, transcode
-from bookkeeper.broker.encoding.batches import Decompressor, build_batch, parse_batch
+from bookkeeper.broker.encoding import codec
+from bookkeeper.broker.encoding.batches import Decompressor, build_batch, check_batch
+from bookkeeper.broker.encoding.produced import ProducedBatch
 from bookkeeper.broker.errors import KafkaError
 from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api, subscribed_topics
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
+from bookkeeper.streams.formats import transcode
 from bookkeeper.streams.formats.records import decode_records
 from bookkeeper.topics.admission import Admission
 from bookkeeper.topics.topic import Topic
@@ -160,13 +162,8 @@ def test_a_damaged_batch_is_refused_or_stored_so_that_every_reader_can_read_it()
         flags = rng.choice([0] * 8 + [1, 2, 3, 4])
         data = encode_batch(records, flags=flags, body=mutated(rng, encode_records(records)))
         with suppress(KafkaError):
-            batch = parse_batch(
-                mutated(rng, data) if rng.random() < 0.1 else data,
-                Admission(Topic("t", "", 1, (0,))),
-                0,
-                lambda: (0, 0),
-                decompressor,
-            )
+            batch = ProducedBatch(mutated(rng, data) if rng.random() < 0.1 else data)
+            check_batch(batch, Admission(Topic("t", "", 1, (0,))), 0, lambda: (0, 0), decompressor)
             native, fetched = to_stream_and_back(batch.records, batch.start, batch.base_time)
             assert [KeyedRecord.decode(each.payload).value for each in native] == [each.value for each in fetched]
             accepted += 1

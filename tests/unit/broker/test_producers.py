@@ -67,7 +67,7 @@ def test_expired_and_evicted_producers_may_continue_but_newer_ones_start_at_zero
 @pytest.mark.parametrize("interloper", [False, True])
 @simulated(brokers=2)
 async def test_a_torn_batch_is_completed_by_the_next_leader(k, interloper, monkeypatch):
-    await k.create()
+    await k.create(store_producer_batches=False)
     me, leader = await k.producer_id(), await k.leader()
     await k.send(b"first", producer=(me, 0, 0))
     values = [bytes([number]) * 100_000 for number in range(6)]

@@ -99,7 +99,7 @@ async def test_readers_wait_for_the_oldest_transaction_and_skip_aborted_records(
     for _ in range(2):
         assert (await read(k), await read(k, 1), await fetched(k, committed=False)) == ("0abc1", "", "0xyabzc1")
         await k.restart()
-    assert [each.version for each in (await k.ns.info("t/0")).segments] == [5, 6]
+    assert [each.version for each in (await k.ns.info("t/0")).segments] == [7, 8]
 
 
 @simulated()

@@ -44,8 +44,8 @@ def test_a_label_that_does_not_fit_beside_the_largest_record_precedes_it(label_b
 def test_a_large_record_of_a_topic_keeps_the_first_position(size):
     packer, rng = EntryPacker(1, WritePolicy(), 0), random.Random(0)
     packer.label = label = rng.randbytes(170_000)
-    [entry], [run] = packer.add_encoded(LargeRecord(payload := rng.randbytes(size), 1, Compression.LZ4))
-    assert run.first == (1, 0, 0)
+    [entry] = packer.add_encoded(LargeRecord(payload := rng.randbytes(size), 1, Compression.LZ4))
+    assert packer.last == (1, 0, 0)
     assert [each.payload for each in decode_entry(entry.payload)] == [payload, label]
     assert len(entry.payload) < DEFAULT_MAX_FRAME_SIZE - 1000
 

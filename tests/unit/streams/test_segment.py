@@ -105,7 +105,7 @@ def test_other_text_is_refused(text: bytes) -> None:
         decode_segment(text)
 
 
-@pytest.mark.parametrize("version", [0, 7, 255])
+@pytest.mark.parametrize("version", [0, 9, 255])
 def test_unknown_versions_are_refused(version: int) -> None:
     with pytest.raises(UnsupportedVersionError, match=str(version)):
         decode_segment(b"%d;1;2;3;0;0;-1" % version)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ...errors import BookKeeperError
+from ...streams.features import Feature
 from ...topics.acls import Operation
 from ...topics.errors import OldBrokerError, TopicLimitError
 from ...topics.group_members import Consumer
 from ...topics.topic import is_topic_name
-from ...topics.upgrade import enable_consumer_protocol
+from ...topics.upgrade import enable
 from ..access.authorizer import GROUP, TOPIC
 from ..encoding import wire
 from ..errors import Code, KafkaError
@@ -66,7 +67,7 @@ class ConsumerGroupApis:
 
     async def _enable(self) -> None:
         try:
-            if not await enable_consumer_protocol(self._namespace):
+            if not await enable(self._namespace, Feature.CONSUMER_PROTOCOL):
                 raise KafkaError(Code.UNSUPPORTED_VERSION, NEEDS_UPGRADE)
         except OldBrokerError as error:
             raise KafkaError(Code.UNSUPPORTED_VERSION, str(error)) from None

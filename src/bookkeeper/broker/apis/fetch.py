@@ -12,11 +12,12 @@ from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
 
 from ...errors import BookKeeperError
+from ...streams.formats.kafka_batch import ZSTD
 from ...topics.acls import Operation
 from ...topics.topic import Topic, is_topic_name
 from ..access.authorizer import CLUSTER, TOPIC, Access
 from ..encoding import wire
-from ..encoding.batches import ZSTD, codec_of
+from ..encoding.batches import codec_of
 from ..errors import Code, KafkaError, kafka_error
 from ..memory import Pool
 from ..network.messages import Message, Request

@@ -9,7 +9,8 @@ from functools import partial
 from ...topics.acls import Operation, ResourceType
 from ..access.authorizer import TOPIC
 from ..encoding import wire
-from ..encoding.batches import Decompressor, ProducedBatch, parse_batch, producer_of
+from ..encoding.batches import Decompressor, check_batch
+from ..encoding.produced import ProducedBatch
 from ..errors import CloseConnection, Code, KafkaError
 from ..memory import Pool
 from ..network.connection import Reply
@@ -23,6 +24,8 @@ from .retries import RETRIABLE, Attempt, ExpectedRetries
 WORK_PER_ITERATION = 4 << 20
 BATCH_WORK, RECORD_WORK = 8192, 64
 """Work is counted in bytes. After `WORK_PER_ITERATION`, it yields to the event loop."""
+
+_WRITE = Operation.WRITE
 
 _UNWRITABLE = RETRIABLE | {Code.POLICY_VIOLATION}
 """The errors of an append that are the partition's fault, not the batch's. The last is that of a sealed stream."""
@@ -60,7 +63,7 @@ class ProducerApis:
     """The handler for Produce. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
 
     def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
-        self._shared = shared
+        self._max_bytes = shared.config.socket_request_max_bytes
         self._partitions = partitions
         self._pool = pool
         self._traffic = traffic
@@ -98,26 +101,26 @@ class ProducerApis:
 
     def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
         """Validate and enqueue a batch. Return its partition response, which is filled in when the append completes."""
-        result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
-        before, (producer_id, epoch, sequence) = decompressor.output_bytes, producer_of(data)
-        attempt = self._retries.arrived((name, index, producer_id, epoch), sequence, produce.request.connected_at)
+        result, request, batch = {"index": index, "base_offset": -1}, produce.request, ProducedBatch(data)
+        key, before = (name, index, batch.producer_id, batch.producer_epoch), self._decompressor.output_bytes
+        attempt = self._retries.arrived(key, batch.sequence, request.connected_at)
         try:
-            produce.access.check(Operation.WRITE, TOPIC, name)
+            produce.access.check(_WRITE, TOPIC, name)
             partition = self._partitions.get(name, index)
             self._check(produce)
-            batch = parse_batch(data, partition.admission, self._wall_ms(), self._agreed_time, decompressor)
+            check_batch(batch, partition.admission, self._wall_ms(), self._agreed_time, self._decompressor)
             if batch.transactional_id is not None:
-                batch = batch._replace(transactional_id=_transactional_id(produce))
+                batch.transactional_id = _transactional_id(produce)
         except KafkaError as error:
             self._fail(produce, result, attempt, error)
             return result
         finally:
-            produce.size += (size := len(data) + decompressor.output_bytes - before)
+            produce.size += (size := len(data) + self._decompressor.output_bytes - before)
             self._work += size + BATCH_WORK
         self._work += RECORD_WORK * batch.record_count
         produce.outstanding += 1
         self._pool.take(batch.size)
-        batch = batch._replace(is_oldest=True) if attempt.is_oldest else batch
+        batch.is_oldest = attempt.is_oldest
         partition.writes.started()
         self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch, attempt))
         return result
@@ -133,8 +136,8 @@ class ProducerApis:
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "a broker has failed: refresh the metadata")
         if produce.body["acks"] not in (-1, 0, 1):
             raise KafkaError(Code.INVALID_REQUIRED_ACKS)
-        if produce.size > (limit := self._shared.config.socket_request_max_bytes):
-            message = f"the request exceeds {limit} bytes when it is decompressed (socket.request.max.bytes)"
+        if produce.size > self._max_bytes:
+            message = f"the request exceeds {self._max_bytes} bytes when it is decompressed (socket.request.max.bytes)"
             raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
 
     def _appended(
@@ -162,5 +165,5 @@ class ProducerApis:
 def _transactional_id(produce: _Produce) -> str:
     if (name := produce.body["transactional_id"]) is None:
         raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "a transactional batch needs a transactional id")
-    produce.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
+    produce.access.check(_WRITE, ResourceType.TRANSACTIONAL_ID, name)
     return name

@@ -58,8 +58,8 @@ class ExpectedRetries:
 
     def arrived(self, key: tuple[str, int, int, int], sequence: int, connected_at: float) -> Attempt:
         """Record the arrival of a batch. Call this in the order of the connection."""
-        if (failure := self._failures.get(key)) is None:
-            return Attempt(key, sequence, connected_at, False)
+        if not self._failures or (failure := self._failures.get(key)) is None:
+            return tuple.__new__(Attempt, (key, sequence, connected_at, False))
         # The requests of an abandoned connection may arrive between those of the current one.
         follows = connected_at == failure.latest.connected_at or connected_at > failure.arrived_at
         goes_back = (failure.latest.sequence - sequence) % SEQUENCES < SEQUENCES // 2
@@ -81,5 +81,5 @@ class ExpectedRetries:
 
     def stored(self, attempt: Attempt) -> None:
         """Forget a failure once the producer's latest batch is stored."""
-        if (failure := self._failures.get(attempt.key)) is not None and failure.latest is attempt:
+        if self._failures and (failure := self._failures.get(attempt.key)) is not None and failure.latest is attempt:
             del self._failures[attempt.key]

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from ... import Namespace
 from ...errors import BookKeeperError, MetadataError, StreamMetadataError
+from ...metadata.format_level import format_level_path
 from ...metadata.id_blocks import LAST_INITIAL_BLOCK
 from ...metadata.transactions import MAX_ATTEMPTS, TreeTransaction, transact
 from ...metadata.tree import EphemeralNode
@@ -29,13 +30,16 @@ from ...runtime import TaskScope, guarded
 from ...runtime.tasks import both, first_completed, overlapped
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ...streams.features import Feature
+from ...topics.config_table import STORE_BATCHES
 from ...topics.configs import largest_record
+from ...topics.errors import OldBrokerError
 from ...topics.lists import LargeTable
 from ...topics.members import LEVEL, Endpoint, Node, age_rank, read_brokers
 from ...topics.requests import TopicRequests
 from ...topics.tables import NODE_IDS, Rows, Table
 from ...topics.topic import DIRECTORY, NO_LEADER, Topic, when_ready
 from ...topics.topic import State as TopicState
+from ...topics.upgrade import enable
 from ..errors import Code, KafkaError, StartConflictError
 from .assignment import assign, with_epochs
 from .epochs import AssignmentEpoch, LeaderEpoch, first_assignment_epoch, following
@@ -104,6 +108,8 @@ class Cluster:
         """The assignment epoch that belongs to the leaders in `topics`."""
         self._level = LEVEL
         """The lowest feature level among the running brokers."""
+        self._allows_batches = False
+        """Whether the format level allows stored batches, and the brokers that cannot read them are excluded."""
         self._node_ids = LargeTable(namespace, NODE_IDS)
         self._reading_factors = asyncio.Lock()
         self._namespace = namespace
@@ -147,6 +153,12 @@ class Cluster:
     def largest_record(self) -> int:
         """The size limit in bytes for a stored record, which every running broker must be able to read."""
         return largest_record(self._namespace.client.context.config.nettyMaxFrameSizeBytes, self._level)
+
+    def stores_batches(self, topic: Topic) -> bool:
+        """Return whether to store a topic's batches as they came. Java's DistributedLog, which needs ZooKeeper, cannot
+        read those."""
+        default = "false" if self._namespace.client.service_uri.startswith("zk") else "true"
+        return self._allows_batches and (topic.configs.get(STORE_BATCHES) or default) == "true"
 
     @property
     def epoch(self) -> int:
@@ -293,6 +305,7 @@ class Cluster:
         self._endpoints, self._enforces_acls, self._tls = endpoints, enforces_acls, [*tls]
         self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
         await self._register()
+        await self._check_formats()
         factors = self.catalog.factors.path
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "registering the broker": self._keep_registered,
@@ -300,6 +313,7 @@ class Cluster:
             "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory), self.refresh),
             "watching replication factors": lambda: self._follow(self._tree.watch(factors), self.refresh_factors),
             "watching the leader epoch": lambda: self.leader_epoch.follow(self.refresh),
+            "watching the format level": self._follow_formats,
             "storing the leader epoch": self.leader_epoch.publish,
             "assigning partitions": self._assign,
             "excluding older brokers": self._exclude_older_brokers,
@@ -413,6 +427,25 @@ class Cluster:
         async with aclosing(watch):
             async for _ in watch:
                 await refresh()
+
+    async def _follow_formats(self) -> None:
+        store = self._namespace.client.context.driver
+        async with aclosing(store.tree.watch(format_level_path(await store.cluster_directory()))) as changes:
+            async for _ in changes:
+                while not await self._check_formats():
+                    await self.refresh()
+                    await self._until(lambda: self._have(Feature.STORED_BATCHES))
+
+    async def _check_formats(self) -> bool:
+        """Note whether batches may be stored. Return False if only an older broker prevents that."""
+        try:
+            allowed, is_final = await enable(self._namespace, Feature.STORED_BATCHES), True
+        except OldBrokerError:
+            allowed, is_final = False, False
+        if allowed != self._allows_batches:
+            self._allows_batches = allowed
+            self._notify()
+        return is_final
 
     # --- the controller ---
 

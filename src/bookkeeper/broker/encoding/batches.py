@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from io import BytesIO
 from struct import Struct
-from typing import Any, NamedTuple
+from typing import Any
 
 import cramjam
 import google_crc32c
 import lz4.frame
 from isal import igzip
 
+from ...streams.formats import transcode
+from ...streams.formats.kafka_batch import CODEC_BITS, GZIP, LOG_APPEND_TIME, LZ4, SNAPPY, ZSTD, decompress_into
 from ...streams.formats.summary import BatchSummary
-from ...topics.admission import Admission, Fault, Violation
+from ...topics.admission import Admission, Clock, Fault, Violation
 from ..errors import Code, KafkaError
-from . import transcode
+from .produced import MAGIC, UNCOUNTED, ProducedBatch
 
 PREFIX = Struct(">qii")
 """Base offset, length of the rest after this field, and leader epoch. The checksum does not cover them."""
@@ -29,50 +31,20 @@ _FIELDS = Struct(">hiqqqhii")
 _FIELDS_AT = PREFIX.size + _CHECKSUM.size
 HEADER_SIZE = _FIELDS_AT + _FIELDS.size
 assert HEADER_SIZE == transcode.BATCH_HEADER
-_UNCOUNTED = 12
 
 _NEUTRAL_START = bytes(_FIELDS_AT - 4) + bytes.fromhex("42380d41")
 """Stands in for a batch's bytes before `_FIELDS`. Its CRC-32C is 0, so it leaves that of the following bytes unchanged.
 The library takes no views, so the checksum would otherwise need a copy of the records."""
 
-MAGIC = 2
-_CODEC_BITS, _LOG_APPEND_TIME, _TRANSACTIONAL, _CONTROL = 0x07, 0x08, 0x10, 0x20
-GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
-_XERIAL_MAGIC, _XERIAL_HEADER_SIZE = b"\x82SNAPPY\0", 16
+_TRANSACTIONAL, _CONTROL = 0x10, 0x20
+
+_new = tuple.__new__
 
 _CODES = {
     Fault.SIZE: Code.MESSAGE_TOO_LARGE,
     Fault.TIMESTAMP: Code.INVALID_TIMESTAMP,
     Fault.RECORD: Code.INVALID_RECORD,
 }
-
-
-class ProducedBatch(NamedTuple):
-    """A producer's batch that has passed validation."""
-
-    data: bytes
-    """The batch as consumers get it, except for its `PREFIX`."""
-    records: bytes
-    start: int
-    """`records[start:]` are the uncompressed records."""
-    record_count: int
-    base_time: int
-    append_time: int
-    """The timestamp of all records on a topic with `LogAppendTime`, else -1."""
-    summary: transcode.Summary
-    producer_id: int
-    """Negative unless the producer is idempotent."""
-    producer_epoch: int
-    sequence: int
-    transactional_id: str | None = None
-    """Set for a batch in a transaction. It is empty until the request's id is filled in."""
-    is_oldest: bool = False
-    """Whether its producer is known to have no earlier batch outstanding."""
-
-    @property
-    def size(self) -> int:
-        """The bytes that the batch holds in memory, including its decompressed copy."""
-        return len(self.data) if self.start else len(self.data) + len(self.records)
 
 
 class Decompressor:
@@ -89,123 +61,96 @@ class Decompressor:
         if not GZIP <= codec <= ZSTD:
             raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
         self._buffer = buffer = self._buffer or memoryview(bytearray(self._limit))
-        libraries: Any = cramjam
         size = self._limit
         try:
-            if codec == SNAPPY:
-                size = self._snappy(data, buffer)
-            else:
-                library = {GZIP: libraries.gzip, LZ4: libraries.lz4, ZSTD: libraries.zstd}[codec]
-                size = library.decompress_into(data, buffer)
-        except libraries.DecompressionError as error:
-            if "failed to write whole buffer" in str(error):
-                raise self._too_large() from None
+            size = decompress_into(codec, data, buffer)
+        except OverflowError:
+            raise KafkaError(
+                Code.MESSAGE_TOO_LARGE,
+                f"the batch exceeds {self._limit} bytes when it is decompressed (decompressed.max.bytes); lower the "
+                "producer's batch.size",
+            ) from None
+        except ValueError as error:
             raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from None
         finally:
             self.output_bytes += size
         return bytes(buffer[:size])
 
-    def _snappy(self, data: memoryview, buffer: memoryview) -> int:
-        """Decompress Snappy into `buffer` and return the size. Java uses Xerial framing, librdkafka one raw block."""
-        snappy: Any = cramjam.snappy
-        framed = data[: len(_XERIAL_MAGIC)] == _XERIAL_MAGIC
-        at, size = _XERIAL_HEADER_SIZE * framed, 0
-        for _ in range(self._limit // 256):  # real blocks hold at least 1 KiB
-            start, end = (at + 4, at + 4 + int.from_bytes(data[at : at + 4])) if framed else (0, len(data))
-            if snappy.decompress_raw_len(data[start:end]) > self._limit - size:
-                break
-            at, size = end, size + int(snappy.decompress_raw_into(data[start:end], buffer[size:]))
-            if at >= len(data):
-                return size
-        raise self._too_large()
 
-    def _too_large(self) -> KafkaError:
-        return KafkaError(
-            Code.MESSAGE_TOO_LARGE,
-            f"the batch exceeds {self._limit} bytes when it is decompressed (decompressed.max.bytes); lower the "
-            "producer's batch.size",
-        )
-
-
-def producer_of(data: bytes) -> tuple[int, int, int]:
-    """Return the producer id, epoch and sequence number of a batch that was not validated, or -1 if it has none."""
-    if len(data) < HEADER_SIZE or data[PREFIX.size] != MAGIC:
-        return -1, -1, -1
-    *_, producer_id, epoch, sequence, _ = _FIELDS.unpack_from(data, _FIELDS_AT)
-    return producer_id, epoch, sequence
-
-
-def parse_batch(
-    data: bytes,
+def check_batch(
+    batch: ProducedBatch,
     admission: Admission,
     now_ms: int,
     agreed_time: Callable[[], tuple[int, int] | None],
     decompressor: Decompressor,
-) -> ProducedBatch:
-    """Parse one partition's batch of a Produce request and check it against the topic's rules. Raises `KafkaError`."""
-    if len(data) > PREFIX.size and data[PREFIX.size] < MAGIC:
+) -> None:
+    """Check one partition's batch of a Produce request, also against the topic's rules. Raises `KafkaError`."""
+    data, codec, size = batch.data, batch.codec, batch.size
+    if size > PREFIX.size and data[PREFIX.size] < MAGIC:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
-    if len(data) < HEADER_SIZE or PREFIX.unpack_from(data)[1] + _UNCOUNTED != len(data):
+    if not batch.is_complete:
         raise KafkaError(Code.INVALID_RECORD, "the request must hold exactly one complete batch for each partition")
-    _refuse(admission.check_size(len(data)))  # before any work that grows with it
-    if _CHECKSUM.unpack_from(data, PREFIX.size) != (MAGIC, google_crc32c.value(data[_FIELDS_AT:])):
+    if violation := admission.check_size(size):  # before any work that grows with it
+        raise _refusal(violation)
+    if batch.checksum != google_crc32c.value(data[_FIELDS_AT:]):
         raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
-    attributes, last_delta, base_time, _, producer_id, epoch, sequence, count = _FIELDS.unpack_from(data, _FIELDS_AT)
-    name = "" if attributes & _TRANSACTIONAL else None
-    if attributes & _CONTROL or count < 1 or last_delta != count - 1 or (producer_id >= 0 and min(epoch, sequence) < 0):
+    if batch.attributes & _CONTROL or not batch.has_valid_numbers():
         raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
-    records, start = data, HEADER_SIZE
-    if codec := attributes & _CODEC_BITS:
-        records, start = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:]), 0
+    if codec:
+        batch.records, batch.start = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:]), 0
+        batch.size += len(batch.records)
     try:
-        summary = transcode.validate(records, start, count, base_time)
+        summary = batch.summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
     except ValueError as error:
         raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
-    append_time = now_ms if admission.replaces_times else -1
-    if append_time >= 0:
-        base_time = summary.first_time = summary.max_time = now_ms
-    times = None if append_time >= 0 else (summary.min_time, summary.max_time)
-    _admit(admission, BatchSummary(len(data), summary.largest, times, summary.all_keyed), now_ms, agreed_time)
-    if append_time >= 0 or attributes != codec:
-        flags = codec | _LOG_APPEND_TIME * (append_time >= 0)
-        fields = _FIELDS.pack(flags, last_delta, base_time, summary.max_time, producer_id, epoch, sequence, count)
-        data = _assemble(0, 0, fields, data[HEADER_SIZE:])
-    return ProducedBatch(
-        data, records, start, count, base_time, append_time, summary, producer_id, epoch, sequence, name
-    )
+    times = None if admission.replaces_times else (summary.min_time, summary.max_time)
+    totals = _new(BatchSummary, (size, summary.largest, times, summary.all_keyed))
+    if violation := admission.check(totals, (now_ms, now_ms)):
+        _reconsider(violation, admission, totals, agreed_time())
+    if times is None:
+        batch.append_time = batch.base_time = summary.first_time = summary.max_time = now_ms
+    if times is None or batch.attributes != codec:
+        _rewrite_header(batch)
 
 
-def _admit(
-    admission: Admission, batch: BatchSummary, now_ms: int, agreed_time: Callable[[], tuple[int, int] | None]
-) -> None:
-    """Refuse timestamps only by the cluster's time, because producers drop a refused batch."""
-    if (violation := admission.check(batch, (now_ms, now_ms))) and violation.fault is Fault.TIMESTAMP:
-        if (bounds := agreed_time()) is None:
-            message = "a timestamp is far from this broker's time, which is unconfirmed"
-            raise KafkaError(Code.NOT_ENOUGH_REPLICAS, message)
-        violation = admission.check(batch, bounds)
-    _refuse(violation)
+def _reconsider(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
+    """Raise the violation, but refuse timestamps only by the cluster's time, because producers drop a refused batch."""
+    if violation.fault is not Fault.TIMESTAMP:
+        raise _refusal(violation)
+    if agreed is None:
+        raise KafkaError(Code.NOT_ENOUGH_REPLICAS, "a timestamp is far from this broker's time, which is unconfirmed")
+    if confirmed := admission.check(batch, agreed):
+        raise _refusal(confirmed)
 
 
-def _refuse(violation: Violation | None) -> None:
-    if violation is not None:
-        raise KafkaError(_CODES[violation.fault], violation.message)
+def _refusal(violation: Violation) -> KafkaError:
+    return KafkaError(_CODES[violation.fault], violation.message)
 
 
-def with_offset(batch: ProducedBatch, offset: int, epoch: int) -> bytes:
+def _rewrite_header(batch: ProducedBatch) -> None:
+    """Give a batch the attributes and times that consumers get. They never see a transaction."""
+    batch.transactional_id = "" if batch.attributes & _TRANSACTIONAL else None
+    flags, times = batch.codec | LOG_APPEND_TIME * (batch.append_time >= 0), (batch.base_time, batch.summary.max_time)
+    identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
+    batch.data = _assemble(0, 0, _FIELDS.pack(flags, batch.last_delta, *times, *identity), batch.data[HEADER_SIZE:])
+    if batch.start:
+        batch.records = batch.data
+
+
+def with_offset(batch: bytes | memoryview, offset: int, epoch: int) -> bytes:
     """Return a produced batch with its base offset and leader epoch set for consumers, still compressed."""
-    return PREFIX.pack(offset, len(batch.data) - _UNCOUNTED, epoch) + memoryview(batch.data)[PREFIX.size :]
+    return PREFIX.pack(offset, len(batch) - UNCOUNTED, epoch) + memoryview(batch)[PREFIX.size :]
 
 
 def codec_of(batch: bytes) -> int:
-    return batch[_FIELDS_AT + 1] & _CODEC_BITS
+    return batch[_FIELDS_AT + 1] & CODEC_BITS
 
 
 def build_batch(
     records: transcode.RecordsBuilder, offset: int, epoch: int, *, append_time: bool, codec: int = 0
 ) -> bytes:
     """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it."""
-    attributes = _LOG_APPEND_TIME if append_time and records.same_time else 0
+    attributes = LOG_APPEND_TIME if append_time and records.same_time else 0
     fields = records.span - 1, records.base_time, records.max_time, -1, -1, -1, records.count
     if codec and len(compressed := compress(codec, records.out.getvalue()[HEADER_SIZE:])) < records.size:
         return _assemble(offset, epoch, _FIELDS.pack(attributes | codec, *fields), compressed)
@@ -213,7 +158,7 @@ def build_batch(
     batch.write(_NEUTRAL_START + _FIELDS.pack(attributes, *fields))
     checksum = _CHECKSUM.pack(MAGIC, google_crc32c.value(batch.getvalue()))
     batch.seek(0)
-    batch.write(PREFIX.pack(offset, HEADER_SIZE + records.size - _UNCOUNTED, epoch) + checksum)
+    batch.write(PREFIX.pack(offset, HEADER_SIZE + records.size - UNCOUNTED, epoch) + checksum)
     return batch.getvalue()
 
 
@@ -251,4 +196,4 @@ def compress(codec: int, records: bytes) -> bytes:
 
 def _assemble(offset: int, epoch: int, fields: bytes, records: bytes) -> bytes:
     checksum = _CHECKSUM.pack(MAGIC, google_crc32c.extend(google_crc32c.value(fields), records))
-    return b"".join((PREFIX.pack(offset, HEADER_SIZE + len(records) - _UNCOUNTED, epoch), checksum, fields, records))
+    return b"".join((PREFIX.pack(offset, HEADER_SIZE + len(records) - UNCOUNTED, epoch), checksum, fields, records))

@@ -20,7 +20,9 @@ from librt.strings import (
     write_i32_be,
     write_i64_be,
 )
-from mypy_extensions import i8, i16, i32, i64, u8
+from mypy_extensions import i8, i16, i32, i64
+
+from ...streams.formats.transcode import write_varint
 
 BOOL: Final = 0
 INT8: Final = 1
@@ -300,17 +302,6 @@ class Encoder:
             write_i16_be(self.out, i16(length))
         else:
             write_i32_be(self.out, i32(length))
-
-
-def write_varint(out: BytesWriter, value: i64) -> None:
-    """Append an unsigned varint."""
-    byte: u8  # mypyc inlines `append` only for this type
-    while value > 127:
-        byte = int(value & 127 | 128)
-        out.append(byte)
-        value >>= 7
-    byte = int(value)
-    out.append(byte)
 
 
 def encode_frame(

@@ -44,7 +44,7 @@ MAX_OTHER_REQUEST = 16 * MIB
 """The limit for requests other than Produce."""
 
 MAX_IN_FLIGHT = 64
-REQUESTS_PER_ITERATION = 32
+REQUESTS_PER_ITERATION = MAX_IN_FLIGHT
 
 STALL_SECONDS = 30.0
 """The timeout for authentication, and for a request or response transfer that makes no progress."""
@@ -140,6 +140,11 @@ class Connection(asyncio.Protocol):
         """The number of messages being decoded or encoded incrementally. No request starts meanwhile."""
         self._reading = self._writable = True
         self._closing = self._processing = self._lost = self._polling = False
+        self._unchecked_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
+        """Any request may have this size."""
+        self._is_due = False
+        """Whether a callback will send the finished responses and start further requests."""
+        self._soon = asyncio.get_running_loop().call_soon
         self._opened_at = self._active_at = service.runtime.now()
         self._refresh = ForcedRefresh(self._opened_at)
         self._progress = (0, 0), self._opened_at
@@ -273,7 +278,7 @@ class Connection(asyncio.Protocol):
                 if not self._start_next():
                     break
             else:
-                asyncio.get_running_loop().call_soon(self._process)
+                self._soon(self._process)
         except CloseConnection as error:
             self._note_rejection("protocol", str(error))
             self.close()
@@ -325,7 +330,8 @@ class Connection(asyncio.Protocol):
             return False
         size, key, version, correlation_id = _HEADER.unpack_from(self._contiguous(_HEADER.size), self._at)
         total, service = _SIZE_BYTES + size, self._service
-        self._check_size(size, key)
+        if not _HEADER.size <= total <= self._unchecked_size:
+            self._check_size(size, key)
         self._needed = total
         if self._buffered < total:
             return False
@@ -406,9 +412,8 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
         outdated = self._refresh.refuses(api.name, body, now, self._service.failed_over_at)
-        request: Request[Any] = Request(
-            body, version, client_id, self._host, self._listener.name, self._access, self._opened_at, outdated
-        )
+        fields = body, version, client_id, self._host, self._listener.name, self._access, self._opened_at, outdated
+        request: Request[Any] = tuple.__new__(Request, fields)  # much faster than calling the class
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
             if (rest := self._service.produce(request, reply)) is not None:
@@ -507,6 +512,14 @@ class Connection(asyncio.Protocol):
                 except LargeMessage:
                     pending.response = None
                     self._run_incrementally(partial(self._encode_large, pending, outcome))
+        if pending.api.name != "Produce" or self._closing or (len(self._pending) == 1 and not self._buffered):
+            self._continue_now()
+        elif not self._is_due:  # the responses to a group of confirmations leave together
+            self._is_due = True
+            self._soon(self._continue_now)
+
+    def _continue_now(self) -> None:
+        self._is_due = False
         self._flush()
         self._process()
 
@@ -538,4 +551,4 @@ class Connection(asyncio.Protocol):
         self._writable = True
         self._service.sending.release(self._unsent)
         self._unsent = 0
-        asyncio.get_running_loop().call_soon(self._process)
+        self._soon(self._process)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cache
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -124,8 +123,7 @@ class Api(NamedTuple):
         return correlation_id + b"\0" if self.flexible and self.name != "ApiVersions" else correlation_id
 
 
-@dataclass(frozen=True, slots=True)
-class Request(Generic[Body]):
+class Request(NamedTuple, Generic[Body]):
     """A decoded Kafka request with its client and listener. `Body` is a request type such as `wire.FetchRequest`."""
 
     body: Body

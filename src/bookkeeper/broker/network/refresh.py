@@ -33,8 +33,6 @@ class ForcedRefresh:
         elif api == "Produce" and not body["acks"]:
             self._applies = False  # it could not tell what a close has lost
             return False
-        elif (
-            api == "Produce" and self._applies and max(self._informed_at, now - CLIENT_TIMEOUT_SECONDS) < failed_over_at
-        ):
+        elif api == "Produce" and self._applies and self._informed_at < failed_over_at > now - CLIENT_TIMEOUT_SECONDS:
             self.close_at = min(self.close_at, now + REFUSE_SECONDS)
         return self.close_at < math.inf

@@ -7,23 +7,25 @@ taken from it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
-from functools import partial
 
 from ... import EndOfStreamError
 from ...runtime import Runtime
-from ...runtime.shielding import shielded
+from ...streams.dlsn import DLSN
+from ...streams.formats import kafka_batch
+from ...streams.formats.entry import encode_batch_entry
 from ...streams.formats.extents import WrittenExtents
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.transactions import TransactionKey, stamp_in_ledger
+from ...streams.formats.transcode import EntryBuilder, value_prefixes
 from ...topics.admission import cannot_store_keys
-from ...topics.partition_writer import Acknowledgement, Entry, PartitionWriter
+from ...topics.partition_writer import Entry, PartitionWriter
 from ...topics.transactions.stable import StableOffset
 from ..cluster.epochs import LeaderEpoch
-from ..encoding.batches import ProducedBatch, codec_of, with_offset
-from ..encoding.transcode import EntryBuilder, value_prefixes
+from ..encoding.batches import with_offset
+from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
 from ..memory import TailCache
 from .log import Log
@@ -38,27 +40,47 @@ SNAPSHOT_ENTRIES = 256
 INLINE_MARKER_BELOW = 64 << 10
 """A smaller batch shares an entry with its marker. A larger one does not, which keeps its entries fast to decode."""
 
+WHOLE_FROM = 1 << 10
+"""A batch with fewer bytes of records is converted even where it could be stored as it came. Its header would take much
+of the space, and native readers would pay more for its conversion than the broker does."""
+
 Outcome = Callable[[int | KafkaError], None]
 """Receives the offset of a batch once it is durable, -1 for a stored batch whose offset is unknown, or the error."""
 
 
-@dataclass(slots=True)
 class _Append:
-    """The part of a producer's batch that is waiting in the stream writer. Implements `packing.EncodedRecords`."""
+    """The part of a producer's batch that is in the stream writer. Implements `accumulator.EncodedBatch`."""
 
-    batch: ProducedBatch
-    marker: BatchMarker
-    offset: int
-    count: int
-    size: int
-    first_txid: int
-    last_txid: int
-    appender: Appender
-    epoch: int = 0
-    segment_bytes: int = 0
+    __slots__ = (
+        "appender", "batch", "count", "done", "epoch", "first_txid", "followers", "last_txid", "marker", "offset",
+        "result", "segment_bytes", "size",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        appender: Appender,
+        batch: ProducedBatch,
+        marker: BatchMarker | None,
+        offset: int,
+        floor: int,
+        done: Outcome,
+    ) -> None:
+        self.appender, self.batch, self.marker, self.done = appender, batch, marker, done
+        self.offset = self.result = offset
+        """`result` is the offset to report, which is that of an earlier attempt if it has stored a part."""
+        self.count = batch.record_count - (marker.skipped if marker else 0)
+        self.size = batch.size
+        first, last = batch.summary.first_time, batch.summary.max_time
+        self.first_txid, self.last_txid = first if first > floor else floor, last if last > floor else floor
+        self.epoch = self.segment_bytes = 0
+        self.followers: tuple[Callable[[Exception | None], object], ...] = ()
+        """Each gets the writer's failure, or None once this batch is durable."""
 
     def encode(self, position: int, entry: int) -> Sequence[Entry]:
         return self.appender.encode(self, position, entry)
+
+    def settle(self, outcome: DLSN | Exception) -> None:
+        self.appender.settle(self, outcome)
 
 
 class Appender:
@@ -79,7 +101,7 @@ class Appender:
         stable: StableOffset,
     ) -> None:
         self.writer = writer
-        self._runtime = runtime
+        self._buggify = runtime.buggify
         self._clock = writer.clock
         self._log = partition_log
         self._accepted, self._logged = table, table.copy()
@@ -89,8 +111,10 @@ class Appender:
         self._epoch = epoch
         self._expiration_ms = expiration_ms
         self._next_offset = partition_log.end
-        self._latest: Acknowledgement | None = None
-        self._bytes_to_snapshot = self._snapshot_entry = 0
+        self._latest: _Append | None = None
+        """The newest batch, while it is in flight."""
+        self._failure: Exception | None = None
+        self._bytes_to_snapshot = self._snapshot_entry = self._segment_epoch = 0
         self.written = (0, 0)
         """The number of the segment with the newest acknowledged batch, and its size in bytes up to that batch."""
 
@@ -104,45 +128,44 @@ class Appender:
 
     async def durable(self) -> None:
         """Wait until the batches so far are acknowledged, and this writer is known to be the only one."""
-        if self._latest is not None:
-            await shielded(self._latest)
+        settled = asyncio.Event()
+        self._after_latest(lambda _: settled.set())
+        await settled.wait()
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
         await self.writer.confirm_ownership()
 
     def append(self, batch: ProducedBatch, done: Outcome, serial: int = 0) -> None:
-        """Deduplicate a producer's batch and queue it in the stream writer, which must be open. Batches complete in
+        """Deduplicate a producer's batch and pass it to the stream writer, which must be open. Batches complete in
         order. The caller must first call `refusal` to check the batch against the stream's codec and schema.
         `serial` names the transaction to which it was just admitted."""
-        try:
-            if self.writer.last_txid == END_TXID:
-                raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)
-            stored, offset = 0, -1
-            if batch.producer_id >= 0:
-                identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
+        floor, marker = self.writer.last_txid, None
+        if floor == END_TXID:
+            done(kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION))
+            return
+        if batch.producer_id >= 0:
+            identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
+            try:
                 stored, offset = self._accepted.stored_records(*identity, batch.is_oldest)
-        except KafkaError as error:
-            if error.error_code is Code.DUPLICATE_SEQUENCE_NUMBER:
-                self._when_durable(done, error)
-            else:
-                done(error)
-            return
-        if stored == batch.record_count:
-            self._when_durable(done, offset)
-            return
-        marker = BatchMarker(
-            batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count, stored, serial
-        )
-        floor = max(self.writer.last_txid, 0)
-        txids = max(floor, batch.summary.first_time), max(floor, batch.summary.max_time)
-        append = _Append(batch, marker, self._next_offset, batch.record_count - stored, batch.size, *txids, self)
-        self._latest = self.writer.append(append)
+            except KafkaError as error:
+                if error.error_code is Code.DUPLICATE_SEQUENCE_NUMBER:
+                    self._when_durable(done, error)
+                else:
+                    done(error)
+                return
+            if stored == batch.record_count:
+                self._when_durable(done, offset)
+                return
+            marker = BatchMarker(*identity, stored, serial)
+        append = _Append(self, batch, marker, self._next_offset, floor if floor > 0 else 0, done)
+        self.writer.append(append)
+        self._latest = append
         self._next_offset += append.count
-        offset = append.offset
         if serial:
             assert self.writer.transactional
-            self._stable.appended(TransactionKey(batch.producer_id, serial), offset, self._next_offset)
-        if batch.producer_id >= 0:
-            offset = self._accepted.add(marker, append.count, append.offset, self._clock.cached().latest)
-        self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
+            self._stable.appended(TransactionKey(batch.producer_id, serial), append.offset, self._next_offset)
+        if marker is not None:
+            append.result = self._accepted.add(marker, append.count, append.offset, self._clock.cached().latest)
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
         """Return the error to send if a produced batch does not fit the stream writer's codec or schema, else None."""
@@ -155,54 +178,84 @@ class Appender:
 
     def _when_durable(self, done: Outcome, outcome: int | KafkaError) -> None:
         """Respond to a duplicate batch once the original, which may still be in flight and fail, is durable."""
-        if self._latest is None:
-            done(outcome)
-        else:
-            self._latest.add_done_callback(lambda latest: done(_failure(latest) or outcome))
+        self._after_latest(lambda error: done(outcome if error is None else _kafka_failure(error)))
 
-    def _acknowledged(self, append: _Append, offset: int, done: Outcome, future: Acknowledgement) -> None:
-        if (failure := _failure(future)) is not None:
-            done(failure)
-            return
-        positions, end = future.result(), append.offset + append.count
-        assert positions.sequence_ids == range(append.offset, end)
-        if not append.marker.skipped and self.writer.keyed:  # otherwise the stored records differ from the batch
-            self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, append.epoch))
-        self.written = positions.first.segment, append.segment_bytes
-        self._stable.acknowledged(append.offset, end)
-        self._log.advance(end, positions.runs[-1].first)
-        done(offset)
+    def _after_latest(self, follower: Callable[[Exception | None], object]) -> None:
+        if self._latest is None:
+            follower(self._failure)
+        else:
+            self._latest.followers += (follower,)
+
+    def settle(self, append: _Append, outcome: DLSN | Exception) -> None:
+        """Publish a batch that is durable, and respond to it and to the duplicates that wait for it."""
+        if append is self._latest:
+            self._latest = None
+        if isinstance(outcome, Exception):
+            self._failure = outcome
+            append.done(_kafka_failure(outcome))
+        else:
+            batch, start, end = append.batch, append.offset, append.offset + append.count
+            if append.count == batch.record_count and self.writer.keyed:  # or the stored records differ from the batch
+                self._cache.put(self._log.key, start, end, with_offset(batch.data, start, append.epoch))
+            self.written = outcome.segment, append.segment_bytes
+            self._stable.acknowledged(start, end)
+            self._log.advance(end, outcome)
+            append.done(append.result)
+        for follower in append.followers:
+            follower(self._failure)
 
     def encode(self, append: _Append, position: int, entry: int) -> list[Entry]:
         """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
-        batch, entries, prefix = append.batch, [], b""
-        ledger_id, segment_bytes = self.writer.open_segment
-        append.epoch = self._epoch.issued(ledger_id)
-        tiny = self._runtime.buggify("broker: an entry for each record", 0.2)
+        batch, marker, entries = append.batch, append.marker, []
+        segment, append.segment_bytes = self.writer.open_segment
+        assert segment.start_sequence_id in (-1, append.offset - position)
         if position == 0:
-            self.extents.start_segment(stamp_in_ledger(ledger_id, append.offset))
+            self._segment_epoch = self._epoch.issued(segment.ledger_id)
+            self.extents.start_segment(stamp_in_ledger(segment.ledger_id, append.offset))
+        append.epoch = self._segment_epoch
         due = entry >= self._snapshot_entry or self._bytes_to_snapshot <= 0
-        if entry == 0 or due or self._runtime.buggify("broker: early producer snapshot"):
-            entries.append((encode_record(self._snapshot(entry), append.first_txid, position, CONTROL), 0))
+        if entry == 0 or due or self._buggify("broker: early producer snapshot"):
+            states = [self._snapshot(entry)]
             if position and self.writer.transactional:
-                extents = self.extents.encode(entry + 1, is_full=self._runtime.buggify("broker: full extent list", 0.5))
-                entries.append((encode_record(extents, append.first_txid, position, CONTROL), 0))
+                is_full = self._buggify("broker: full extent list", 0.5)
+                states.append(self.extents.encode(entry + 1, is_full=is_full))
+            entries += [self.writer.entry(encode_record(s, append.first_txid, position, CONTROL), 0, 0) for s in states]
         self._bytes_to_snapshot -= len(batch.records)
-        if append.marker.serial:
-            key = TransactionKey(batch.producer_id, append.marker.serial)
-            self.extents.add(key, entry + len(entries), position, position + append.count)
-        if batch.producer_id >= 0:
-            self._logged.add(append.marker, append.count, append.offset, self._clock.cached().latest)
+        if marker is not None:
+            if marker.serial:
+                key = TransactionKey(batch.producer_id, marker.serial)
+                self.extents.add(key, entry + len(entries), position, position + append.count)
+            self._logged.add(marker, append.count, append.offset, self._clock.cached().latest)
+        if segment.holds_batches and self._is_kept_whole(append):
+            head = encode_record(marker.encode() if marker else b"", append.first_txid, position, CONTROL)
+            payload = encode_batch_entry(head, batch.data, len(batch.records) - batch.start, batch.codec)
+            entries.append((payload, append.count, 1 if marker else 0))
+        else:
+            entries += self._convert(append, position)
+        for payload, _, _ in entries:
+            append.segment_bytes += len(payload)
+        return entries
+
+    def _is_kept_whole(self, append: _Append) -> bool:
+        batch = append.batch
+        size = len(batch.records) - batch.start
+        fits = size <= kafka_batch.MAX_BYTES and batch.record_count == append.count <= kafka_batch.MAX_RECORDS
+        return fits and (size >= WHOLE_FROM or self._buggify("broker: a small batch kept whole", 0.7))
+
+    def _convert(self, append: _Append, position: int) -> list[Entry]:
+        """Encode a batch's records as those of a stream, after its marker."""
+        batch, entries, prefix = append.batch, [], b""
+        tiny = self._buggify("broker: an entry for each record", 0.2)
+        if append.marker is not None:
             prefix = encode_record(append.marker.encode(), append.first_txid, position, CONTROL)
             if tiny or len(batch.records) >= INLINE_MARKER_BELOW:
-                entries.append((prefix, 0))
+                entries.append(self.writer.entry(prefix, 0, 0))
                 prefix = b""
         builder = EntryBuilder(self.writer.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
-        skip, same_time = append.marker.skipped, batch.append_time >= 0
-        entries += builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
-        encoded = [self.writer.entry(body, count, codec_of(batch.data) if count else 0) for body, count in entries]
-        append.segment_bytes = segment_bytes + sum([len(each.payload) for each in encoded])
-        return encoded
+        skip = batch.record_count - append.count
+        for body, count in builder.convert(batch.records, batch.start, skip, batch.base_time, batch.append_time >= 0):
+            entries.append(self.writer.entry(body, count, batch.codec))
+        return entries
 
     def _snapshot(self, entry: int) -> bytes:
         now = self._clock.cached()
@@ -215,10 +268,9 @@ class Appender:
         return snapshot
 
 
-def _failure(future: Acknowledgement) -> KafkaError | None:
-    """Return an append's Kafka error, or None on success. REQUEST_TIMED_OUT means the batch may have been stored."""
-    error = future.exception()
-    return None if error is None else kafka_error(error, Code.REQUEST_TIMED_OUT)
+def _kafka_failure(error: Exception) -> KafkaError:
+    """Return a failed append's Kafka error. REQUEST_TIMED_OUT means that the batch may have been stored."""
+    return kafka_error(error, Code.REQUEST_TIMED_OUT)
 
 
 async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:

@@ -1,4 +1,8 @@
-"""Builds Kafka batches from a segment's stored entries, for fetches that miss the tail cache. No I/O."""
+"""Turns a segment's stored entries into Kafka batches, for fetches that miss the tail cache. No I/O.
+
+A producer's batch that was stored as it came is served so, if the consumer is to get all of it. Other records are
+built into new batches.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,13 @@ from ... import CorruptEntryError
 from ...client.entry import EntrySpan
 from ...streams.formats.blocks import decode_block
 from ...streams.formats.decoding import decode_stored
-from ...streams.formats.entry import open_entry, producer_codec
+from ...streams.formats.entry import holds_batch, open_entry, open_unconverted, producer_codec
+from ...streams.formats.kafka_batch import ZSTD, locate
 from ...streams.formats.records import encode_record, encode_records
 from ...streams.formats.stored import StoredRecords
+from ...streams.formats.transcode import RecordsBuilder, has_record_sets
 from ...topics.partition_reader import SegmentRead
-from ..encoding.batches import HEADER_SIZE, ZSTD, build_batch
-from ..encoding.transcode import RecordsBuilder, has_record_sets
+from ..encoding.batches import HEADER_SIZE, build_batch, with_offset
 
 BATCH_BYTES = 128 << 10
 """A batch ends with the entry that takes it to this size, so that it is finished while it is in the CPU's cache."""
@@ -56,10 +61,12 @@ class BatchCollector:
         self._done_bytes = self._stored_bytes = self._body_bytes = 0
         self._base = read.offset
         self._buffer = BytesWriter()
+        self._is_stale = False
+        """Whether the builder, which is then empty, was made for an earlier offset."""
         self._records = self._new_builder()
 
     def _new_builder(self) -> RecordsBuilder:
-        segment = self._segment
+        segment, self._is_stale = self._segment, False
         position = self._base - segment.sequence_id + 1
         sparse = segment.survivors is not None
         return RecordsBuilder(self._keyed, position, segment.first_txid, sparse, self._buffer, self._bounds)
@@ -94,6 +101,8 @@ class BatchCollector:
 
     def _add_entry(self, entry: EntrySpan) -> None:
         data = memoryview(entry.frame)[entry.start : entry.end]
+        if self._segment.holds_batches and holds_batch(data) and self._add_whole(data):
+            return
         opened, codec = (open_entry(data), producer_codec(data)) if self._segment.enveloped else (data, 0)
         body, end = (opened, len(opened)) if isinstance(opened, bytes) else (entry.frame, entry.end)
         start = end - len(opened)
@@ -109,6 +118,26 @@ class BatchCollector:
         else:
             self._add(body, start, end, codec)
 
+    def _add_whole(self, entry: memoryview) -> bool:
+        """Serve a producer's batch as it is stored, or note that it does not fit. Return False to rebuild it."""
+        start, position, count = locate(stored := open_unconverted(entry))
+        first, size, options = self._segment.sequence_id + position, len(stored) - start, self.options
+        is_readable = self._keyed and (options.zstd or producer_codec(entry) != ZSTD)
+        if not is_readable or first != self.offset or self.visibility.hidden(first, first + count):
+            return False
+        if first >= self._stop or self.size + size > options.max_bytes:
+            self.full = bool(self.size) or first >= self._stop
+            return self.full  # alone, it is cut to the limit
+        if self._records.span:
+            self.finish()
+        self._done.append(with_offset(memoryview(stored)[start:], first, self.epoch))
+        self._done_bytes += size
+        self._stored_bytes += size
+        self._body_bytes += size
+        self._base = self.after_records = first + count
+        self._is_stale = True
+        return True
+
     def add_records(self, stored: StoredRecords) -> None:
         if stored:
             body = encode_records(stored.payloads, stored.txids, stored.positions[0])
@@ -116,6 +145,8 @@ class BatchCollector:
 
     def _add(self, body: bytes, start: int, end: int, codec: int = 0) -> None:
         """Add an entry's records, `body[start:end]`, if they fit. Only the first entry may be added in part."""
+        if self._is_stale:
+            self._records = self._new_builder()
         records, options = self._records, self.options
         room = options.max_bytes - self._done_bytes - HEADER_SIZE
         if (records.size + end - start > room and self.size) or self.offset >= self._stop:

@@ -1,18 +1,20 @@
-"""Tells a lasting failure of a partition's requests from a brief one. No I/O."""
+"""Tells a lasting failure of a partition's requests from a brief one. No I/O. Compiled."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final, final
 
-LASTING_SECONDS = 10.0
+LASTING_SECONDS: Final = 10.0
 """Requests that have failed or waited for this long, without a success, are an outage."""
 
-QUIET_SECONDS = 20.0
+QUIET_SECONDS: Final = 20.0
 """An outage also ends when no request has been made for this long, because its cause may be gone."""
 
 
+@final
 class Outage:
     """Follows one kind of request. Each call of `started` needs one of `ended`."""
 

@@ -36,7 +36,7 @@ from ...topics.transactions.rules import Producer, Refused, admit
 from ...topics.transactions.stable import StableOffset
 from ..cluster.membership import Cluster, ProducerIds, repeat
 from ..config import BrokerConfiguration
-from ..encoding.batches import ProducedBatch
+from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
 from ..memory import Pool, TailCache
 from .appender import Appender, Outcome, load_producers
@@ -145,6 +145,8 @@ class Partition:
         if (largest := self._shared.cluster.largest_record) != self.admission.largest or topic is not self.topic:
             self.admission = Admission(topic, largest)
         self.topic = topic
+        if self.appender is not None:
+            self.appender.writer.allow_batches(self._shared.cluster.stores_batches(topic))
 
     def _changed(self) -> None:
         if self.log.lost_records and self.stopped is None:
@@ -164,9 +166,10 @@ class Partition:
         if self._recovering == self.end_is_known:
             self._recovering = not self._recovering
             (self._recovery.started if self._recovering else self._recovery.ended)()
-        callbacks, self.on_next_change = self.on_next_change, {}
-        for callback in callbacks:
-            callback()
+        if callbacks := self.on_next_change:
+            self.on_next_change = {}
+            for callback in callbacks:
+                callback()
 
     def _track_transactions(self) -> None:
         self.stable.enable(had_transactions=self.log.transactional)
@@ -337,6 +340,7 @@ class Partition:
         if not (recovered and writer.is_owner and self.log.ledger_segments[-1:] == recovered[-1:]):
             await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
         expiration_ms = shared.config.producer_id_expiration_ms
+        writer.allow_batches(shared.cluster.stores_batches(self.topic))
         self.appender = Appender(
             runtime, writer, self.log, table, shared.cache, shared.cluster.leader_epoch, expiration_ms, self.stable
         )
@@ -355,14 +359,15 @@ class Partition:
             self._failed_at = -math.inf
 
     async def _follow_policy(self, writer: PartitionWriter) -> None:
-        """Keep applying the topic's segment size and age limits to the open writer as they change. Reopening the writer
-        instead would need a new segment, and enough bookies for a full ensemble."""
+        """Keep applying the topic's format and its limits on a segment's size and age to the open writer. Reopening the
+        writer instead would always need a new segment, and enough bookies for a full ensemble."""
         if not self.topic.configs:  # the writer's own policy serves until then, which spares a takeover the read
             await self._until_policy_is_due()
         while True:
             self._reconfigured.clear()
             policy = await self._shared.cluster.catalog.policy(self.topic, self.index)
             writer.set_rolling(with_rolling(self.topic, policy))
+            await writer.apply_format()
             await self._until_policy_is_due()
 
     async def _until_policy_is_due(self) -> None:

@@ -43,7 +43,7 @@ from .deadlines import AddDeadlines
 from .lac_notices import LacNotices
 from .pacing import ChangePacing
 from .sender import AddSender
-from .waiters import Flushes, fail
+from .waiters import Confirmations, Flushes, fail
 
 log = logging.getLogger(__name__)
 
@@ -347,7 +347,7 @@ class AddPipeline:
             log.warning("ledger %d: %d appends failed: %s", self._ledger_id, len(drained), self._error(drained[0]))
         for entry_id, waiter in pending.items():
             if waiter is not None:
-                fail(cast("asyncio.Future[int]", waiter), self._error(entry_id))  # writers push only futures
+                fail(cast("asyncio.Future[int] | Confirmations", waiter), self._error(entry_id))
         if self.sender.flushes is not None:
             self.sender.flushes.fail(self.error_of_first)
         self.on_progress()

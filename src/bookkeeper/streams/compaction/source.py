@@ -88,7 +88,7 @@ class Source:
     def _decode(self, segment: SegmentMetadata, entry: LedgerEntry) -> Block:
         stored = decode_stored(segment, entry)
         self.bytes_read += len(entry.data)
-        if HEADER.unpack_from(entry.data)[1] & CODEC_BITS:
+        if HEADER.unpack_from(entry.data)[1] & CODEC_BITS == Compression.LZ4 or producer_codec(entry.data):
             self._compression = Compression.LZ4
         self._producer_codec = producer_codec(entry.data) or self._producer_codec
         if segment.survivors is not None:

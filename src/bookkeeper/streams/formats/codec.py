@@ -1,6 +1,7 @@
 """Compression of entries and record sets, selected by the two lowest bits of their flags (spec streams §5.1, §5.3).
 
-Java treats the undefined codecs 2 and 3 as uncompressed; here they count as corruption.
+Java treats the undefined codecs 2 and 3 as uncompressed. Here they count as corruption, except for an entry's codec 2,
+which `entry` handles.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Decimal numbers with `;` between them. The first one packs four fields:
 
-    bits 0-7    version of the layout, 1 to 6
+    bits 0-7    version of the layout, 1 to 8
     bits 8-15   status; its two lowest bits say how far the segment is truncated, the others are the flags below
     bits 28-31  region
     bits 32-63  number of records; 0 while the segment is being written
@@ -14,6 +14,7 @@ The others, by version; those in brackets are there once the segment is complete
     3, 4  as 2, and: first entry and slot that are left
     5     as 4, and: sequence id of the first record
     6     as 5, in a stream with Kafka's transactions. Java and earlier releases refuse it
+    7, 8  as 5 and 6, and entries may hold Kafka's batches (`kafka_batch`). Java and releases up to 0.6.0 refuse them
 
 From version 4 on entries have envelopes (`entry`).
 
@@ -41,6 +42,8 @@ FIRST_WITH_TRUNCATION = 3
 FIRST_ENVELOPED = 4
 FIRST_WITH_SEQUENCE = 5
 TRANSACTIONAL = 6
+WITH_BATCHES = 7
+TRANSACTIONAL_WITH_BATCHES = 8
 
 NO_TXID = -999
 """The last txid of a segment that has none yet."""
@@ -65,7 +68,7 @@ NO_LEDGER = -1
 _COMPACTED = b";compacted;"
 _MERGED = b";merged;"
 
-_FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11), 6: (7, 11)}
+_FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11), 6: (7, 11), 7: (7, 11), 8: (7, 11)}
 """The field counts of an in-progress and of a completed segment, by version."""
 _NUMBER = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _NUMBERS = re.compile(r"-?[0-9]{1,18}(?:;-?[0-9]{1,18})*", re.ASCII)
@@ -275,7 +278,12 @@ class SegmentMetadata:
     @property
     def transactional(self) -> bool:
         """Whether this segment or an earlier one may have records of Kafka's transactions."""
-        return self.version == TRANSACTIONAL
+        return self.version in (TRANSACTIONAL, TRANSACTIONAL_WITH_BATCHES)
+
+    @property
+    def holds_batches(self) -> bool:
+        """Whether entries may hold the batches of Kafka's producers as they came."""
+        return self.version >= WITH_BATCHES
 
     @property
     def enveloped(self) -> bool:
@@ -331,6 +339,11 @@ class SegmentMetadata:
             return replace(self, status=self.status & ~3 | Truncation.TRUNCATED)
         entry, slot = self.address(before)
         return replace(self, status=self.status & ~3 | Truncation.PARTLY, min_entry=entry, min_slot=slot)
+
+
+def for_transactions(segment: SegmentMetadata) -> SegmentMetadata:
+    """Return a new segment with the version that it needs in a stream with Kafka's transactions."""
+    return replace(segment, version=TRANSACTIONAL_WITH_BATCHES if segment.holds_batches else TRANSACTIONAL)
 
 
 def has_bounded_times(segment: SegmentMetadata) -> bool:

@@ -63,5 +63,8 @@ class WritePolicy:
 
     def is_roll_due(self, *, size: int, records: int, age: float) -> bool:
         """Return whether a segment of this size, record count and age in seconds should be rolled."""
-        limits = ((size, self.roll_bytes), (records, self.roll_records), (age, self.roll_age))
-        return records > 0 and any(limit is not None and value >= limit for value, limit in limits)
+        return records > 0 and (
+            (self.roll_bytes is not None and size >= self.roll_bytes)
+            or (self.roll_records is not None and records >= self.roll_records)
+            or (self.roll_age is not None and age >= self.roll_age)
+        )

@@ -177,7 +177,7 @@ class StagedSegment(HidesInternals, internal="append_bodies append_large"):
             self._check()
             self._accept_txids(1, ids, as_sets=False)
             record = LargeRecord(some[0], UNSTAMPED if ids is None else ids[0], self._compression)
-            await self._send(self._packer.add_encoded(record)[0])
+            await self._send(self._packer.add_encoded(record))
 
     async def append_bodies(self, bodies: Iterable[tuple[bytes | memoryview, int]]) -> None:
         """Write already encoded entries, given as (body, record count) pairs. Raises `TransmitError`.

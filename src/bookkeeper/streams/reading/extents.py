@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ...client.reader import LedgerReader
 from ...errors import StreamStateError
-from ..formats.entry import open_entry
+from ..formats.entry import open_unconverted
 from ..formats.extents import EXTENT_LIST, Extent, Extents, decode_extent_list
 from ..formats.producers import MARKER, BatchMarker
 from ..formats.records import HEADER, HEADER_SIZE, leading_control_size
@@ -33,7 +33,7 @@ class Head(NamedTuple):
 
     @classmethod
     def of(cls, entry: int, data: bytes) -> Head:
-        body = open_entry(memoryview(data))
+        body = open_unconverted(memoryview(data))
         return cls(entry, HEADER.unpack_from(body)[0] >> 16, bytes(body[HEADER_SIZE : leading_control_size(body)]))
 
     def batch(self) -> tuple[TransactionKey, int] | None:

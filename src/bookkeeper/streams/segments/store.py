@@ -37,6 +37,8 @@ class SegmentStore(Protocol):
 
     transactional: bool
     """Whether new segments may hold records of Kafka's transactions."""
+    holds_batches: bool
+    """Whether new segments may hold the batches of Kafka's producers as they came."""
 
     async def load(self) -> StreamState:
         """Read the stream's segments, highest segment number and highest transaction id. May raise `NotOwnerError` if

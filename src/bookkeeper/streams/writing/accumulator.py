@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from itertools import repeat
 from operator import gt
-from typing import Any
+from typing import Any, Protocol
 
 from ...errors import BackpressureError, IncorrectParameterError, StreamError
 from ..dlsn import DLSN
@@ -79,10 +79,16 @@ class TxidSequence:
             raise IncorrectParameterError(f"got {len(wanted)} transaction ids for {count} records")
         if any(map(gt, wanted, wanted[1:])):
             raise TxidOrderError("the transaction ids of a batch must not decrease")
-        if wanted[0] < max(self.last, 0):
-            raise self._refusal(wanted[0])
-        self.one(wanted[-1])
+        self.span(wanted[0], wanted[-1])
         return list(wanted)
+
+    def span(self, first: int, last: int) -> None:
+        """Accept the ascending ids of a batch, given its first and last."""
+        if first < self.last or first < 0:
+            raise self._refusal(first)
+        if not first <= last < END_TXID:
+            raise self._refusal(last)
+        self.last = last
 
     def _refusal(self, txid: int) -> StreamError:
         if self.last == END_TXID:
@@ -96,14 +102,12 @@ class Batch:
     """Consecutive validated records, and the futures that wait for them."""
 
     __slots__ = (
-        "as_sets", "encoded", "future", "futures", "payloads", "reported", "runs", "sequence_id", "size", "stored",
-        "txids", "wanted",
+        "as_sets", "future", "futures", "payloads", "reported", "runs", "sequence_id", "size", "stored", "txids",
+        "wanted",
     )  # fmt: skip
 
     def __init__(self, payloads: list[bytes], wanted: TxidRequest = None, *, as_sets: bool = False) -> None:
         self.payloads = payloads
-        self.encoded: EncodedRecords | None = None
-        """Takes the place of `payloads`; `txids` then has only the first and the last id."""
         self.wanted = wanted
         self.as_sets = as_sets
         self.size = max(sum(map(len, payloads)), len(payloads))
@@ -122,7 +126,29 @@ class Batch:
 
     @property
     def count(self) -> int:
-        return len(self.payloads) if self.encoded is None else self.encoded.count
+        return len(self.payloads)
+
+
+class EncodedBatch(EncodedRecords, Protocol):
+    """Encoded records in a writer's queue. Batches are settled in order, each exactly once."""
+
+    def settle(self, outcome: DLSN | Exception) -> None:
+        """Receive the position of the last record once all are stored, or the writer's failure."""
+
+
+class AwaitedBatch:
+    """An `EncodedBatch` whose outcome goes to a future."""
+
+    def __init__(self, records: EncodedRecords) -> None:
+        self.count, self.size, self.encode = records.count, records.size, records.encode
+        self.first_txid, self.last_txid = records.first_txid, records.last_txid
+        self.future: asyncio.Future[DLSN] = asyncio.get_running_loop().create_future()
+
+    def settle(self, outcome: DLSN | Exception) -> None:
+        if isinstance(outcome, Exception):
+            fail_future(self.future, outcome)
+        elif not self.future.done():
+            self.future.set_result(outcome)
 
 
 class Action(Enum):
@@ -147,7 +173,7 @@ class Accumulator:
     def __init__(self, txids: TxidSequence, max_bytes: int, next_sequence_id: int = 0) -> None:
         self.txids = txids
         self.next_sequence_id = next_sequence_id
-        self.ready: deque[Batch | Command] = deque()
+        self.ready: deque[Batch | EncodedBatch | Command] = deque()
         """Accepted and not yet sent."""
         self.wakeup = asyncio.Event()
         self.refusal: Exception | None = None
@@ -163,7 +189,8 @@ class Accumulator:
     @property
     def unstored(self) -> int:
         """The number of queued records that are not known to be stored."""
-        return sum(item.count - item.stored for item in self.ready if isinstance(item, Batch))
+        batches = [item for item in self.ready if not isinstance(item, Command)]
+        return sum(each.count - (each.stored if isinstance(each, Batch) else 0) for each in batches)
 
     def has_capacity(self, size: int) -> bool:
         return not self._waiting and (self._bytes + size <= self._max_bytes or not self._bytes)
@@ -208,21 +235,17 @@ class Accumulator:
     def accept(self, batch: Batch) -> None:
         """Assign a batch's transaction ids and queue it, even if the queue is full."""
         batch.txids = self.txids.many(len(batch.payloads), batch.wanted)
-        self._enqueue(batch)
-
-    def add_encoded(self, records: EncodedRecords) -> Batch:
-        """Queue already encoded records for writing, even if the queue is full. Return the `Batch` that tracks them."""
-        batch = Batch([])
-        batch.encoded, batch.size = records, records.size
-        batch.txids = self.txids.many(2, (records.first_txid, records.last_txid))
-        self._enqueue(batch)
-        return batch
-
-    def _enqueue(self, batch: Batch) -> None:
         batch.sequence_id = self.next_sequence_id
         self.next_sequence_id += batch.count
         self._bytes += batch.size
         self._push(batch)
+
+    def add_encoded(self, batch: EncodedBatch) -> None:
+        """Queue encoded records, which take none of the queue's capacity. The caller must notify the sender."""
+        self.txids.span(batch.first_txid, batch.last_txid)
+        self.next_sequence_id += batch.count
+        self._open = None
+        self.ready.append(batch)
 
     def add_command(self, action: Action) -> asyncio.Future[int]:
         """Queue a flush, roll, seal or close, and return its future. Consecutive identical commands are merged."""
@@ -281,9 +304,12 @@ class Accumulator:
                 _resolve_stored(item)
                 for future in item.futures:
                     fail_future(future, error)
-                item.payloads, item.encoded = [], None
+                item.payloads = []
                 self.failed.append(item)
-            fail_future(item.future, error)
+            if isinstance(item, Batch | Command):
+                fail_future(item.future, error)
+            else:
+                self._loop.call_soon(item.settle, error)
         for _, accepted in self._waiting:
             fail_future(accepted, error)
         self.ready.clear()

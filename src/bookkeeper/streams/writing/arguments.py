@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from operator import index
@@ -151,28 +151,3 @@ def checked_txid(txid: int | None) -> int | None:
         return None if txid is None else index(txid)
     except TypeError:
         raise WrongTypeError(f"the transaction id must be an int, not {type(txid).__name__}") from None
-
-
-def chunks(
-    payloads: Iterable[Payload], checked: Callable[[Payload], bytes], max_count: int, max_bytes: int
-) -> Iterator[list[bytes]]:
-    """Validate payloads and yield them in lists of limited count and size. If validation or iteration fails, the
-    payloads collected so far are yielded before the error is raised."""
-    chunk: list[bytes] = []
-    size = 0
-    try:
-        for data in payloads:
-            payload = checked(data)
-            chunk.append(payload)
-            size += len(payload)
-            if len(chunk) >= max_count or size >= max_bytes:
-                yield chunk
-                chunk, size = [], 0
-    except GeneratorExit:
-        raise
-    except BaseException:
-        if chunk:
-            yield chunk
-        raise
-    if chunk:
-        yield chunk

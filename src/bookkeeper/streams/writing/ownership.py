@@ -34,7 +34,7 @@ class Ownership:
 
     @property
     def is_certain(self) -> bool:
-        return self._ended is None and not self.in_doubt
+        return self._ended is None and (self._lock is None or self._lock.is_certain)
 
     async def confirm(self) -> None:
         if self._ended is None and self._lock is not None:

@@ -44,6 +44,9 @@ LABELLED_BODY = 1 << 20
 LARGE_LABELLED_BODY = MAX_BODY_BYTES - (64 << 10)
 """That limit for a `LargeRecord`. It leaves room in a frame for headers and for LZ4's worst case."""
 
+_new = tuple.__new__
+"""Builds a named tuple much faster than a call of its class."""
+
 
 class Entry(NamedTuple):
     """An encoded entry that is ready to be sent."""
@@ -62,14 +65,8 @@ class Run(NamedTuple):
     records: int
 
 
-class EncodedEntry(NamedTuple):
-    """The bytes and record counts of a fully encoded ledger entry that has no entry id yet."""
-
-    payload: bytes
-    records: int
-    """The number of user records."""
-    first_slot: int
-    """The number of control records, which precede them."""
+EncodedEntry = tuple[bytes, int, int]
+"""A ledger entry without an id: its bytes, its number of user records, and that of the control records before them."""
 
 
 class EncodedRecords(Protocol):
@@ -100,7 +97,7 @@ class LargeRecord:
 
     def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:  # noqa: ARG002
         body = encode_record(self._payload, self.last_txid, position + 1)
-        return [EncodedEntry(encode_entry(body, self._compression), 1, 0)]
+        return [(encode_entry(body, self._compression), 1, 0)]
 
 
 def split_at_large(
@@ -213,18 +210,17 @@ class EntryPacker:
         self.last = DLSN(self._segment, self.next_entry, count - 1)
         return [*entries, self._entry(body, count)]
 
-    def add_encoded(self, records: EncodedRecords) -> tuple[list[Entry], list[Run]]:
-        """Add caller-encoded records after any buffered ones. Return the entries to send and the new positions."""
-        entries, runs = self.seal(), []
+    def add_encoded(self, records: EncodedRecords) -> list[Entry]:
+        """Add caller-encoded records after any buffered ones. Return the entries to send."""
+        entries = self.seal() if self._payloads else []
         for payload, count, slot in records.encode(self.sealed_records, self.next_entry):
             if self.label:
                 entries += self._make_room(len(open_entry(payload)))
             if count:
-                runs.append(Run(self._position(self._segment, self.next_entry, slot), count))
-                self.last = DLSN(self._segment, self.next_entry, slot + count - 1)
+                self.last = _new(DLSN, (self._segment, self.next_entry, slot + count - 1))
             entries.append(self._numbered(payload, count))
         self.last_txid = records.last_txid
-        return entries, runs
+        return entries
 
     def seal(self) -> list[Entry]:
         """Encode the records added since the last entry as a new entry, and return it, if there are any."""
@@ -252,7 +248,7 @@ class EntryPacker:
         if self.label:
             labelled = self._labelled(payload, records)
             payload, self.label_bytes = labelled, len(labelled) - len(payload)
-        entry = Entry(self.next_entry, payload, records)
+        entry = _new(Entry, (self.next_entry, payload, records))
         self.next_entry += 1
         self.sealed_records += records
         return entry

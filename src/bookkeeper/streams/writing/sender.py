@@ -1,7 +1,10 @@
-"""The task that does all of a stream writer's I/O (spec streams §8, §15.6).
+"""Does all of a stream writer's I/O (spec streams §8, §15.6).
 
-It takes batches and commands from the writer's queue in order, packs and sends entries, rolls segments and releases the
-stream at the end. Callers only await futures, so cancelling them cannot interrupt a step.
+Its task takes batches and commands from the writer's queue in order, packs and sends entries, rolls segments and
+releases the stream at the end. Callers only await futures, so cancelling them cannot interrupt a step.
+
+Sending a batch and handling its acknowledgement need no wait. So while the task is idle, an encoded batch is sent in
+its caller's step, and acknowledgements wake the task only if they leave work for it.
 
 A partly filled entry is sent at once if nothing is in flight, else with the next acknowledgement or after `linger`.
 When the last records are acknowledged and none follows within `linger`, a control record makes them visible.
@@ -18,8 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
 
 from ...errors import (
     AccessError,
@@ -35,6 +37,7 @@ from ...errors import (
 )
 from ...runtime.api import Runtime
 from ...runtime.waiting.backoff import Backoff, Pauses
+from ..dlsn import DLSN
 from ..errors import SegmentLimitError, StreamClosedError, TransmitError, transmit_error
 from ..formats.keyed import time_range
 from ..formats.records import END_TXID
@@ -43,7 +46,7 @@ from ..formats.summary import BatchSummary
 from ..policies.writing import Visibility, WritePolicy
 from ..segments.recovery import recover_stream
 from ..segments.store import SegmentStore, StreamState, check_first_txid, next_number, start_sequence_id
-from .accumulator import BATCH_BYTES, Accumulator, Action, Batch, Command, fail_future
+from .accumulator import BATCH_BYTES, Accumulator, Action, Batch, Command, EncodedBatch, fail_future
 from .ownership import Ownership
 from .packing import Run
 from .segment_writer import SegmentWriter
@@ -60,11 +63,8 @@ RELEASE_GRACE_SECONDS = 2.0
 """A failure is reported after the lock is released, so that the caller can reopen at once, but no later than this."""
 
 
-class _Sent(NamedTuple):
-    batch: Batch
-    runs: list[Run]
-    offset: int
-    """Records of the segment before these."""
+_Sent = tuple[Batch | EncodedBatch, DLSN, Sequence[Run], int]
+"""A batch in flight and its last position. For a `Batch` also all positions, and the segment's records before it."""
 
 
 class _Timer:
@@ -72,22 +72,37 @@ class _Timer:
 
     def __init__(self, wakeup: asyncio.Event) -> None:
         self._wakeup = wakeup
+        self._loop = asyncio.get_running_loop()
         self._handle: asyncio.TimerHandle | None = None
+        self._due: float | None = None
         self.expired = False
 
     def start(self, seconds: float) -> None:
         """Wake the sender after `seconds`. Does nothing if the timer was already started since its last reset."""
-        if self._handle is None:
-            self._handle = asyncio.get_running_loop().call_later(seconds, self.expire)
+        if self._due is None:
+            self._due = self._loop.time() + seconds
+            if self._handle is None:
+                self._handle = self._loop.call_later(seconds, self._check, self._due)
+
+    def _check(self, now: float) -> None:
+        self._handle = None
+        if self._due is not None and self._due > now:
+            self._handle = self._loop.call_later(self._due - self._loop.time(), self._check, self._due)
+        elif self._due is not None:
+            self.expire()
 
     def expire(self) -> None:
         self.expired = True
         self._wakeup.set()
 
+    def pause(self) -> None:
+        """A cheaper `reset`, for a timer that is about to start again with the same delay."""
+        self._due, self.expired = None, False
+
     def reset(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
-        self._handle, self.expired = None, False
+        self._handle, self._due, self.expired = None, None, False
 
 
 class Sender:
@@ -130,6 +145,8 @@ class Sender:
         self._outage_deadline: float | None = None
         self._pauses = Pauses(REOPEN_BACKOFF)
         self._interruptible = False
+        self._is_waiting = False
+        """Whether the task waits for work. It has then done all that is due, unless the queue's `wakeup` is set."""
         self.failure: Exception | None = None
         self.task = runtime.spawn(self._run(), name="stream writer:sender")
 
@@ -152,11 +169,26 @@ class Sender:
     def set_policy(self, policy: WritePolicy) -> None:
         """Change the write policy: its roll limits apply to the open segment, everything else from the next one on."""
         self._policy = policy
+        self._linger.reset()
         if self._first_sent_at is not None and not self._roll_postponed:
             self._roll_timer.reset()
             if policy.roll_age is not None:
                 self._roll_timer.start(max(self._first_sent_at + policy.roll_age - self._runtime.now(), 0))
         self._queue.wakeup.set()
+
+    def send_or_wake(self, batch: EncodedBatch) -> None:
+        """Send the batch that was just queued, or leave it to the task if anything must wait or yield."""
+        wakeup, segment = self._queue.wakeup, self._segment
+        if self._is_waiting and not wakeup.is_set() and segment is not None and batch.size < BATCH_BYTES:
+            try:
+                self._send(segment, batch)
+            except Exception as error:
+                log.exception("stream writer failed")
+                self.abort(error)
+                return
+            if not (segment.unsent or self._advance_roll(segment)):
+                return
+        wakeup.set()
 
     # --- life cycle ---
 
@@ -203,7 +235,7 @@ class Sender:
                 if isinstance(error, StreamError)
                 else StreamClosedError(f"the writer has failed: {error}; open a new one")
             )
-        self._queue.ready.extendleft(sent.batch for sent in reversed(self._in_flight))
+        self._queue.ready.extendleft(sent[0] for sent in reversed(self._in_flight))
         self._in_flight.clear()
         return self.failure
 
@@ -244,7 +276,9 @@ class Sender:
             if segment is not None:
                 segment.check()
             item = queue.ready[0] if queue.ready else None
-            if isinstance(item, Command):
+            if segment is not None and segment.unsent:
+                await segment.drain()
+            elif isinstance(item, Command):
                 await self._execute(item)
                 if item.action in (Action.SEAL, Action.CLOSE):
                     return
@@ -253,47 +287,58 @@ class Sender:
             elif segment is not None and self._leave_timer.expired and self._preparing is None:
                 await self._leave_read_only(segment)
             elif item is not None:
-                await self._send(item)
+                self._send(segment or await self._start_for(item), item)
                 if (sent_bytes := sent_bytes + item.size) >= BATCH_BYTES:
                     sent_bytes = 0
                     await asyncio.sleep(0)
-            elif segment is None or not await self._send_remainder(segment):
+            elif segment is not None and self._is_flush_due(segment):
+                self._linger.reset()
+                segment.send(segment.packer.seal() or segment.packer.control())
+            else:
                 if not self._in_flight:
                     self._progress()
-                sent_bytes = 0
-                await queue.wakeup.wait()
+                sent_bytes, self._is_waiting = 0, True
+                try:
+                    await queue.wakeup.wait()
+                finally:
+                    self._is_waiting = False
 
-    async def _send(self, batch: Batch) -> None:
-        if self._segment is None:
-            self._segment = await self._start(batch.txids[batch.stored])
-            self._check_bookies()
-        self._label(self._segment)
-        packer = self._segment.packer
-        offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
+    async def _start_for(self, batch: Batch | EncodedBatch) -> SegmentWriter:
+        self._segment = await self._start(batch.txids[batch.stored] if isinstance(batch, Batch) else batch.first_txid)
+        self._check_bookies()
+        return self._segment
+
+    def _send(self, segment: SegmentWriter, batch: Batch | EncodedBatch) -> None:
+        """Move the first item of the queue to the segment."""
+        runs: Sequence[Run] = ()
+        packer = segment.packer
+        if packer.last is None:
+            self._label(segment)
         if not packer.has_buffered:
-            self._linger.reset()
-        if batch.encoded is not None:
-            assert not self._reopen_timeout  # encoded records cannot be sent again from the middle
-            entries, runs = packer.add_encoded(batch.encoded)
-        else:
+            self._linger.pause()
+        if isinstance(batch, Batch):
+            offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
             entries, runs = packer.add_sets(payloads, txids[0]) if batch.as_sets else packer.add(payloads, txids)
-        self._observe(self._segment, payloads, txids[0])
+            self._observe(segment, payloads, txids[0])
+        else:
+            assert not self._reopen_timeout  # encoded records cannot be sent again from the middle
+            offset, entries, segment.lead_ms = 0, packer.add_encoded(batch), None
+        assert self._queue.ready[0] is batch
+        assert packer.last is not None
         self._queue.pop()
-        self._last_txid = txids[-1]
-        self._in_flight.append(_Sent(batch, runs, offset))
+        self._last_txid = packer.last_txid
+        self._in_flight.append((batch, packer.last, runs, offset))
         if self._first_sent_at is None:
             self._first_sent_at = self._runtime.now()
-        if self._policy.roll_age is not None:
-            self._roll_timer.start(self._policy.roll_age)
-        await self._segment.send(entries)
+            if self._policy.roll_age is not None:
+                self._roll_timer.start(self._policy.roll_age)
+        segment.send(entries)
 
     def _observe(self, segment: SegmentWriter, payloads: list[bytes], first_txid: int) -> None:
-        times = time_range(payloads) if self._keyed and payloads else None
-        if not payloads:
-            segment.lead_ms = None
-        elif times is not None and segment.lead_ms is not None:
+        times = time_range(payloads) if self._keyed else None
+        if times is not None and segment.lead_ms is not None:
             segment.lead_ms = max(segment.lead_ms, times[1] - first_txid)
-        if self.observer is not None and payloads:
+        if self.observer is not None:
             self.observer(BatchSummary(largest := max(map(len, payloads)), largest, times))
 
     def _label(self, segment: SegmentWriter) -> None:
@@ -301,47 +346,52 @@ class Sender:
         if segment.packer.last is None:
             segment.packer.label = self._store.label(segment.metadata, segment.ledger)
 
-    async def _send_remainder(self, segment: SegmentWriter) -> bool:
-        """Flush the partly filled entry if a flush is due. If no records are buffered, the flush is a control record
-        that makes earlier records visible to readers. Return whether anything was sent."""
-        packer, visibility = segment.packer, self._policy.visibility
+    def _is_flush_due(self, segment: SegmentWriter) -> bool:
+        """Return whether to send the partly filled entry now or, without one, a control record that makes earlier
+        records visible to readers. Start the timer if that is due later."""
+        visibility = self._policy.visibility
         if self._ownership.in_doubt:
             visibility = Visibility.ACK  # hidden records without a lock would look like a dead writer's
-        if packer.has_buffered:
+        if segment.packer.has_buffered:
             due = segment.idle
         elif segment.idle and segment.has_invisible and visibility is not Visibility.MANUAL:
             due = visibility is Visibility.ACK
         else:
-            self._linger.reset()
+            self._linger.pause()
             return False
-        if not due and not self._linger.expired:
+        if not (due := due or self._linger.expired):
             self._linger.start(self._policy.linger)
-            return False
-        self._linger.reset()
-        await segment.send(packer.seal() or packer.control())
-        return True
+        return due
 
     def _on_response(self) -> None:
-        segment = self._segment
+        segment, in_flight = self._segment, self._in_flight
         assert segment is not None
         done = segment.visible if self._policy.visibility is Visibility.ACK else segment.acknowledged
-        while self._in_flight and self._in_flight[0].runs[-1].first.entry <= done:
-            batch, runs, _ = self._in_flight.popleft()
-            batch.runs += runs
-            batch.stored = batch.count
-            self._queue.complete(batch)
+        if in_flight and in_flight[0][1].entry <= done:
             self._progress()
+        while in_flight and in_flight[0][1].entry <= done:
+            batch, last, runs, _ = in_flight.popleft()
+            if isinstance(batch, Batch):
+                batch.runs += runs
+                batch.stored = batch.count
+                self._queue.complete(batch)
+                continue
+            try:
+                batch.settle(last)
+            except Exception:
+                log.exception("unexpected error after a batch was stored; continuing")
         if segment.packer.has_buffered:
             self._linger.expire()
-        self._queue.wakeup.set()
+        elif not self._is_waiting or segment.error is not None or (segment.idle and self._is_flush_due(segment)):
+            self._queue.wakeup.set()
 
     async def _flush(self, segment: SegmentWriter) -> None:
-        await segment.send(segment.packer.seal())
+        await segment.drain(segment.packer.seal())
         while segment.has_invisible or not segment.idle:
             self._queue.wakeup.clear()
             segment.check()
             if segment.idle:
-                await segment.send(segment.packer.control())
+                await segment.drain(segment.packer.control())
             else:
                 await self._queue.wakeup.wait()
         assert not self._in_flight
@@ -354,7 +404,7 @@ class Sender:
         if command.action is Action.SEAL and not self._sealed:
             self._segment = self._segment or await self._start(END_TXID)
             self._label(self._segment)
-            await self._segment.send(self._segment.packer.end())
+            await self._segment.drain(self._segment.packer.end())
         segment, refusal = self._segment, None
         if segment is not None:
             if command.action is Action.FLUSH:
@@ -415,7 +465,7 @@ class Sender:
         delete it to free their disks. The next record then starts a segment.
         """
         preparing = self._prepare()
-        await segment.send(segment.packer.seal())
+        await segment.drain(segment.packer.seal())
         await asyncio.wait([preparing])
         self._preparing = None
         try:
@@ -524,7 +574,8 @@ class Sender:
         """Acknowledge the segment's first `stored` records, and put the others back at the front of the queue."""
         unsent = []
         while self._in_flight:
-            batch, runs, offset = self._in_flight.popleft()
+            batch, _, runs, offset = self._in_flight.popleft()
+            assert isinstance(batch, Batch)
             for first, records in runs:
                 if (count := min(records, stored - offset)) > 0:
                     batch.runs.append(Run(first, count))

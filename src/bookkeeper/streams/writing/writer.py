@@ -1,7 +1,7 @@
 """The public stream writer (spec streams §8, §15.6).
 
 Each call validates and copies its records (`arguments`), enqueues them (`accumulator`) and at most awaits a future.
-The `sender` task does all I/O.
+The `sender` does all I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from ...client.arguments import Payload, check_payloads
+from ...client.arguments import Payload, check_payloads, chunks
 from ...client.deprecated import HidesInternals
 from ...errors import IncorrectParameterError, NotOwnerError
 from ...runtime.api import Runtime
@@ -28,7 +28,17 @@ from ..policies.writing import WritePolicy
 from ..rows.schema import StreamSchema
 from ..segments.recovery import recover_stream
 from ..segments.store import SegmentStore, start_sequence_id
-from .accumulator import BATCH_BYTES, BATCH_RECORDS, Accumulator, Action, Batch, Positions, TxidSequence
+from .accumulator import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    Accumulator,
+    Action,
+    AwaitedBatch,
+    Batch,
+    EncodedBatch,
+    Positions,
+    TxidSequence,
+)
 from .arguments import (
     OMITTED,
     HeadersArgument,
@@ -37,7 +47,6 @@ from .arguments import (
     checked_payload,
     checked_record,
     checked_txid,
-    chunks,
 )
 from .ownership import LossCallback, Ownership
 from .packing import EncodedRecords
@@ -96,11 +105,18 @@ class WriterCore:
             )
         return data
 
-    def append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
-        """Queue records that the caller encodes into entries, and return a future of their positions. The caller must
-        validate the records and apply backpressure. Do not use with a writer that reopens its stream after failures."""
+    def send_encoded(self, batch: EncodedBatch) -> None:
+        """Append records that the caller encodes into entries. They are sent in this call unless something must be
+        awaited first. The caller must validate them and apply backpressure. Do not use with a writer that reopens its
+        stream after failures."""
         self.check()
-        return self.queue.add_encoded(records).future
+        self.queue.add_encoded(batch)
+        self.sender.send_or_wake(batch)
+
+    def append_encoded(self, records: EncodedRecords) -> asyncio.Future[DLSN]:
+        """Like `send_encoded`, and return a future of the last record's position."""
+        self.send_encoded(batch := AwaitedBatch(records))
+        return batch.future
 
     def set_rolling(self, roll_age: float | None, roll_bytes: int | None) -> None:
         """Change when segments roll, starting with the open one."""

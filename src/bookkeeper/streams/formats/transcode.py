@@ -14,10 +14,9 @@ from __future__ import annotations
 from typing import Final, final
 
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
-from mypy_extensions import i32, i64
+from mypy_extensions import i32, i64, u8
 
-from ...streams.formats.kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
-from .codec import write_varint
+from .kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
 
 MAX_TIMESTAMP: Final = 1 << 60
 """Of either sign. Differences of such timestamps fit a 63-bit varint."""
@@ -87,6 +86,17 @@ class _Cursor:
     def take(self, size: i64) -> bytes:
         start = self.skip(size)
         return self.data[start : start + size]
+
+
+def write_varint(out: BytesWriter, value: i64) -> None:
+    """Append an unsigned varint."""
+    byte: u8  # mypyc inlines `append` only for this type
+    while value > 127:
+        byte = int(value & 127 | 128)
+        out.append(byte)
+        value >>= 7
+    byte = int(value)
+    out.append(byte)
 
 
 def _zigzag(value: i64) -> i64:
@@ -241,15 +251,21 @@ class EntryBuilder:
         self._count = 0
 
 
+def _at_least(lowest: i64, length: i64) -> i64:
+    if length < lowest:
+        raise ValueError("a length is negative")
+    return length
+
+
 def _headers_to_kv1(source: _Cursor, count: i64) -> bytes:
     out = BytesWriter()
-    write_varint(out, count)
+    write_varint(out, _at_least(0, count))
     for _ in range(count):
         name = source.take(source.signed())
         write_varint(out, len(name))
         out.write(name)
         size = source.signed()
-        write_varint(out, size + 1)
+        write_varint(out, _at_least(-1, size) + 1)
         if size > 0:
             out.write(source.take(size))
     return out.getvalue()
