@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from bookkeeper import LATEST, RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
-from bookkeeper.protocol.messages import AddRequest
+from bookkeeper.protocol.messages import AddRequest, WriteLacRequest
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
@@ -111,8 +111,12 @@ async def abandoned(cluster, name):
     lock = await stream.lock(0)
     writer = await stream.open_writer(lock, lambda _: WritePolicy(visibility=Visibility.MANUAL))
     await writer.append(RECORD)
+
+    def is_from_writer(request):
+        return isinstance(request, WriteLacRequest) or (isinstance(request, AddRequest) and not request.flags)
+
     for bookie in cluster.bookies:
-        bookie.on_request = lambda request: SILENT if isinstance(request, AddRequest) and not request.flags else None
+        bookie.on_request = lambda request: SILENT if is_from_writer(request) else None
     await lock.release()
 
 

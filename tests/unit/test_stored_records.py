@@ -348,7 +348,7 @@ async def test_backup_status(driver):
 
 async def test_lists_in_parts(driver, namespace):
     await format_level.mark_new_cluster(driver)
-    assert await stored(driver, f"{await cluster_directory(driver)}/formats") == b'{"v": 1, "level": 2}'
+    assert await stored(driver, f"{await cluster_directory(driver)}/formats") == b'{"v": 1, "level": 3}'
     assert parts.encode_head({"2f-0": b""}) == b'{"v":3,"parts":{"2f-0":"47DEQpj8"}}'
     await topic_list.TopicList(namespace).update(lambda _: asyncio.sleep(0, {"t": topic.Topic("t", "i", 2, (1, 3))}))
     await lists.LargeTable(namespace, "node-ids").update(lambda _: asyncio.sleep(0, {"t": 7}))

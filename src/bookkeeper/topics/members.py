@@ -29,7 +29,7 @@ async def exclude_old_brokers(namespace: Streams, feature: Feature, *, dry_run: 
         await namespace.context.tree.make(f"{brokers_directory(namespace.path)}/{FENCES[level]}")
         old = await features.older_brokers(feature)  # one may have registered in between
     if old:
-        releases = RELEASES[level - 1] + (" or older" if level > 1 else "")
+        releases = " or ".join(RELEASES[each] for each in sorted({node.level for node in old}))
         raise OldBrokerError(
             f"{feature.text} cannot be enabled while a broker of release {releases} is registered: upgrade or stop "
             + ", ".join(node.address for node in old)
