@@ -200,6 +200,14 @@ groups:
           summary: "Bookie {{ $labels.slow_bookie }} is too slow for its writers, so copies are missing"
           description: "Check its network link and journal disk, and stop no other bookie. Run `bookkeeper doctor`."
 
+      - alert: BookKeeperMachineDemoted
+        expr: max by (job, slow_machine) (cluster_machine_demoted) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Machine {{ $labels.slow_machine }} is slow, so it leads no partition and repairs nothing"
+          description: "Check its network link and journal disk, and stop no other machine. Run `bookkeeper doctor`."
+
       - alert: BookKeeperRepairOverdue
         expr: max by (job) (cluster_underreplicated_oldest_seconds) > 3600
         for: 5m
@@ -248,7 +256,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The broker {{ $labels.instance }} is running but not registered"
-          description: "It serves nothing until it reaches the metadata store and the bookies. See its log."
+          description: "It serves nothing until it reaches the metadata store and the bookies, and its machine is not demoted. See its log."
 
       - alert: BookKeeperPartitionsOffline
         expr: max by (job) (broker_cluster_offline_partitions) > 0

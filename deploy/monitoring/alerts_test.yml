@@ -375,7 +375,7 @@ tests:
           - exp_labels: {severity: warning, job: bookkeeper, instance: k1}
             exp_annotations:
               summary: "The broker k1 is running but not registered"
-              description: "It serves nothing until it reaches the metadata store and the bookies. See its log."
+              description: "It serves nothing until it reaches the metadata store and the bookies, and its machine is not demoted. See its log."
 
   - interval: 1m
     input_series:
@@ -527,6 +527,20 @@ tests:
             exp_annotations:
               summary: "Bookie b2:3181 is too slow for its writers, so copies are missing"
               description: "Check its network link and journal disk, and stop no other bookie. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_machine_demoted{job="bookkeeper",instance="b1",slow_machine="m2"}
+        values: _x15 1+0x5
+    alert_rule_test:
+      - {alertname: BookKeeperMachineDemoted, eval_time: 16m, exp_alerts: []}
+      - alertname: BookKeeperMachineDemoted
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, slow_machine: m2}
+            exp_annotations:
+              summary: "Machine m2 is slow, so it leads no partition and repairs nothing"
+              description: "Check its network link and journal disk, and stop no other machine. Run `bookkeeper doctor`."
 
   - interval: 1m
     input_series:

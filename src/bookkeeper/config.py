@@ -805,6 +805,9 @@ class ServerConfiguration(StoreSettings):
     replicationTimeShare: float = Field(1.0, gt=0, le=1)
     """Fraction of the time that a worker spends copying when `replicationRateByBytes` is unset; 1 is fastest. Not a
     Java key."""
+    demoteSlowMachines: bool = True
+    """Let autorecovery demote a machine that most others find slow, so that it leads nothing and repairs nothing. Needs
+    `machineId`. Set it alike on all machines. Not a Java key."""
 
     _of_clients: dict[str, Any] = PrivateAttr(default_factory=dict)
     """What was given for clients, as it was given."""
@@ -947,9 +950,12 @@ class ClientConfiguration(StoreSettings):
     """Entries in the first read of ledger recovery; later batches grow."""
     delayEnsembleChange: bool = False
     """Replace a failed bookie only if the ack quorum needs it or the bookie is read-only."""
+    machineId: str | None = None
+    """The `machineId` of the bookies on the client's machine, if it has any. Its writers' verdicts then count towards
+    the demotion of a slow machine, and its broker steps aside while it is demoted. Nodes set it. Not a Java key."""
     slowBookieLagSec: float = Field(2, ge=0)
-    """How far a bookie may fall behind the rest of its ensemble before writers replace or skip it, and mark their
-    ledgers for repair. With 0, writers slow down to its pace and give up no copy. Not a Java key."""
+    """How far a bookie may fall behind the rest of its ensemble before writers mark their ledgers for repair, and
+    replace it or stop waiting for it. With 0, writers slow down to its pace and give up no copy. Not a Java key."""
     maxNumEnsembleChanges: int = 2**31 - 1
     """Maximum ensemble changes before a writer fails."""
     opportunisticStriping: bool = False

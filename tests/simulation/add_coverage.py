@@ -92,11 +92,11 @@ async def rare_faults(s):
     await s.recover(await s.connect("r"), writer.id)
 
 
-async def probation(s):
-    """A slow bookie is skipped, recovers, and gets entries on probation before it rejoins."""
+async def slow_bookie(s):
+    """A slow bookie becomes optional, recovers, and is waited for again."""
     load = await slow.skipping(s)
     slow.narrow(s, load.members[0], math.inf)
-    await s.until(lambda: not load.writer._keeper.skipped)
+    await s.until(lambda: not load.writer._keeper.optional)
 
 
 async def lac_notices(s):
@@ -112,7 +112,7 @@ def random_run(seed):
 
 def scripted_run():
     play(rare_faults, bookies=4)
-    slow.play(probation)
+    slow.play(slow_bookie)
     play(lac_notices)
 
 

@@ -35,6 +35,8 @@ READERS = {
     "spark/writing/admitting.py": "as `topics/guards.py`",
     "bookie/checkpoint.py": "staggers the bookies' checkpoints; with different clocks they may coincide",
     "bookie/checked_ledgers.py": "the age of a check for gaps; a clock that goes back or jumps ahead repeats the check",
+    "autorecovery/demotion.py": "compared with a client's report; if clocks differ, its bookie is not probed",
+    "autorecovery/copying/yielding.py": "compared with a client's report; if clocks differ, repair does not yield",
     "client/slow_bookies.py": "the time of a report on a slow bookie, for `autorecovery/worker.py` and `doctor`",
     "autorecovery/worker.py": "compared with a client's report; if clocks differ, a slow bookie counts as a failed one",
     "topics/producer.py": "a record's timestamp, as in Kafka's producers",

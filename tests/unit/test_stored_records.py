@@ -28,6 +28,7 @@ from bookkeeper.metadata.bookie_records import (
 )
 from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
+from bookkeeper.metadata.observations import Observation, Observations
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
@@ -103,6 +104,17 @@ async def test_slow_bookie(driver):
     assert (await records.slow([B, "a:1"], 6), await records.slow([B], 60_005)) == ({B: SlowReport(5, "app")}, {})
     await records.report_slow(B, None)
     assert await records.slow([B], 6) == {}
+
+
+async def test_observations(driver):
+    await (own := Observations(driver)).publish(Observation("m1", ["m3"], "m3"))
+    (name,) = (await driver.tree.children(directory := f"{await cluster_directory(driver)}/observations")).names
+    data = (await driver.tree.get(f"{directory}/{name}")).data
+    assert data == b'{"v": 1, "observer": "m1", "slow": ["m3"], "demoted": "m3"}'
+    await own.publish(Observation("m1", ["m2"]))
+    assert await own.read() == [Observation("m1", ["m2"])]
+    await own.withdraw()
+    assert await own.read() == []
 
 
 async def test_generation(driver, files):

@@ -17,10 +17,11 @@ from ..metadata import configured_service_uri, open_driver
 from ..metadata.api import MetadataDriver
 from ..metadata.session_record import SessionRecord
 from ..runtime import Runtime, TaskScope
-from ..runtime.tasks import guarded
+from ..runtime.tasks import first_completed, guarded
 from ..types import BookieId
 from .auditor import RETRY_SECONDS, Auditor
 from .copying.pace import Pace
+from .demotion import Demotion
 from .racks import keep_publishing_racks
 from .rebalancing.relief import Relief
 from .repair import repair_with
@@ -56,6 +57,8 @@ class AutoRecovery:
         self.running = False
         self._relief = Relief(config, driver, client)
         self._vote_changes = 0
+        machine = config.machineId if config.demoteSlowMachines else None
+        self._demotion = Demotion(driver, client, machine) if machine else None
 
     @property
     def driver(self) -> MetadataDriver:
@@ -70,14 +73,29 @@ class AutoRecovery:
         self.pace.set_limits(config.replicationRateByBytes, config.replicationTimeShare)
 
     async def run(self) -> None:
-        """Run the replication worker and take part in the auditor election, until cancelled."""
-        tasks = TaskScope(self._runtime, "autorecovery")
+        """Run the replication worker and take part in the auditor election, until cancelled. Both pause while this
+        machine is demoted."""
         self.running = True
+        try:
+            if self._demotion is None:
+                await self._work()
+            else:
+                await first_completed([self._demotion.run(), self._work_unless_demoted(self._demotion)])
+        finally:
+            self.running = False
+
+    async def _work_unless_demoted(self, demotion: Demotion) -> None:
+        while True:
+            await first_completed([self._work(), demotion.until(demoted=True)])
+            log.warning("this machine is demoted, so it leaves repairs and audits to the others")
+            await demotion.until(demoted=False)
+
+    async def _work(self) -> None:
+        tasks = TaskScope(self._runtime, "autorecovery")
         try:
             tasks.spawn(self._stand_for_election(), name="election")
             await self.worker.run()
         finally:
-            self.running = False
             await tasks.close()
 
     async def run_until_restore(self) -> None:

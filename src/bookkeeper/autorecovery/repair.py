@@ -46,6 +46,7 @@ from .bookie_cache import BookieCache
 from .checker import Damage, LedgerChecker, digest_of
 from .copying.copy import Copier
 from .copying.pace import Pace
+from .copying.yielding import Yielding
 from .fragments import Fragment, bookies_of, fragments_of
 from .gaps import GapFinder
 from .locks import LockLostError, use_lock
@@ -84,6 +85,7 @@ class Repair:
         self._pace = pace
         self._first_batch = first_batch
         self.bookie_cache = BookieCache(driver, client.context)
+        self.yielding = Yielding(client.context.runtime, driver, self.bookie_cache)
         self.stats = WorkerStats()
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
 
@@ -223,7 +225,8 @@ class Repair:
         is_java = await self.bookie_cache.is_java(bookie)
         verify = is_java or await finder.any_damaged(bookie, doubtful)
         avoided = [bookie, *silent]
-        if not record.closed and fragment.first == record.last_ensemble[0]:
+        is_growing = not record.closed and fragment.first == record.last_ensemble[0]
+        if is_growing and (await self.yielding.spared(record)).isdisjoint(fragment.ensemble):  # else they are queued
             others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
             peers = [each for each in fragment.ensemble if each not in avoided]
             fragment = await finder.with_tail(fragment, await self._listable(peers), await self._listable(others))
@@ -401,7 +404,9 @@ class Repair:
     def _copier(self, record: LedgerMetadata) -> Copier:
         replicas = Replicas(self._context, record, digest_of(record))
         key = master_key(record.password or b"")
-        return Copier(self._context, replicas, key, self._pace, self._first_batch, self.stats, self._space)
+        return Copier(
+            self._context, replicas, key, self._pace, self._first_batch, self.stats, self._space, self.yielding
+        )
 
     async def copy(
         self,

@@ -16,6 +16,8 @@ the mark if nothing is missing. The store removes it only if nobody has marked t
   `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
   at once. It pauses only when the metadata store or the worker itself fails.
 - *Restarts.* A ledger that lacks only bookies of a restarting machine waits for them, for a limited time (`restarts`).
+- *Slow bookies.* Ledgers that lack copies only on slow bookies take turns in the background, because those copies
+  yield to writers (`copying.yielding`).
 - *Moves* add their bookies to the mark, so the second examination confirms them (`mover`).
 - *A lost lock* ends the work on its ledger at once, because another worker may have it.
 
@@ -75,6 +77,8 @@ DEFAULT_LONGEST_WAIT_SECONDS = 55.0
 QUIET_SECONDS = 10.0
 """Longer than the interval at which a writer that skips a bookie renews its ledger's mark."""
 
+SLOW_POLL_SECONDS = 2.0
+
 DEFERRED_AT_ONCE = 16
 """Bounds concurrent deferred work, because the grace periods of a lost bookie's open ledgers all end together."""
 
@@ -99,7 +103,7 @@ class ReplicationWorker:
         self._client = client
         self._repair = repair
         self._restarts = Restarts(runtime, config, driver, client.context.placement)
-        self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # each task's error is awaited
+        self._tasks = _task_scope(runtime)
         self._taking = asyncio.Lock()  # one task polls at a time, since all would see the same marks
         self._checking_restarts = asyncio.Lock()  # waiting ledgers share one refresh of the bookies
         self.lock_changes = 0
@@ -107,6 +111,7 @@ class ReplicationWorker:
         self._queue = RepairQueue(runtime, driver.underreplication, config.zkReplicationTaskRateLimit)
         self._arrival = asyncio.Event()  # set, and replaced, when a bookie becomes writable
         self._deferred_slots = asyncio.Semaphore(DEFERRED_AT_ONCE)
+        self._slow_turn = asyncio.Lock()
         self._kept: dict[int, LedgerLock] = {}
         self._fewer_kept = asyncio.Event()
         self._quiet_until = float("-inf")
@@ -118,13 +123,14 @@ class ReplicationWorker:
         return len(self._kept)
 
     async def run(self) -> None:
-        """Repair under-replicated ledgers until cancelled."""
+        """Repair under-replicated ledgers until cancelled. It can then run again."""
         try:
             self._tasks.spawn(self._watch_arrivals(), name="bookies")
             at_once = range(self._config.rwLedgersAtOnce)
             await asyncio.gather(*(self._tasks.spawn(self._work(), name="worker") for _ in at_once))
         finally:
             await self._tasks.close()
+            self._tasks = _task_scope(self._runtime)
 
     async def _work(self) -> None:
         while True:
@@ -200,6 +206,9 @@ class ReplicationWorker:
         mover = self._repair.mover(lock)
         recheck_after = 0.0
         try:
+            if (record := await self._lacking_only_slow_copies(ledger_id)) is not None:
+                self._keep(lock, partial(self._fill_in_turn, record))
+                return False
             record, last_confirmed, damages = await self._examine(ledger_id)
             if await self._defer_for_restart(lock, record, damages, arrival):
                 return False
@@ -245,7 +254,7 @@ class ReplicationWorker:
         self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage]
     ) -> set[BookieId]:
         """Return the bad bookies that justify fencing and closing an open ledger, unless its writer replaces them
-        first. A slow one does not: the writer has chosen to skip it, and slowness must stop no writer."""
+        first. A slow one does not: the writer has chosen not to wait for it, and slowness must stop no writer."""
         if record.state is LedgerState.IN_RECOVERY:  # no writer is left to protect, and the recovery may be abandoned
             return set(record.last_ensemble[1])
         writable = await self._repair.bookie_cache.writable()
@@ -291,6 +300,35 @@ class ReplicationWorker:
                     await self._release(lock)
                 except MetadataError as error:  # the driver deletes it later, or it ends with the session
                     log.warning("cannot release the lock of ledger %d now: %s", lock.ledger_id, error)
+
+    async def _lacking_only_slow_copies(self, ledger_id: int) -> LedgerMetadata | None:
+        """Return a ledger's metadata if its mark names only slow bookies, and its other bookies run."""
+        if not await self._repair.yielding.slow():
+            return None
+        mark = await self._driver.underreplication.info(ledger_id)
+        record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
+        named = set(mark.replicas if mark else ())
+        return record if named and named <= await self._spared(record) else None
+
+    async def _spared(self, record: LedgerMetadata) -> frozenset[BookieId]:
+        spared, members = await self._repair.yielding.spared(record), bookies_of(record)
+        if not spared or record.state is LedgerState.IN_RECOVERY:
+            return frozenset()
+        return spared & members if members <= await self._repair.bookie_cache.available() else frozenset()
+
+    async def _fill_in_turn(self, record: LedgerMetadata) -> bool:
+        """Copy a ledger's entries to slow bookies once no other ledger does, and return whether it is then complete.
+        Give up the place in line when the ledger no longer has to wait."""
+        spared = await self._spared(record)
+        while self._slow_turn.locked():
+            await asyncio.sleep(SLOW_POLL_SECONDS)
+            if await self._spared(record) != spared:
+                return False
+        async with self._slow_turn:
+            record, _, damages = await self._examine(record.ledger_id)
+        if damages or not record.closed:
+            await asyncio.sleep(QUIET_SECONDS)  # the others' turn
+        return record.closed and not damages
 
     async def _defer_for_restart(
         self, lock: LedgerLock, record: LedgerMetadata, damages: Sequence[Damage], arrival: asyncio.Event
@@ -360,6 +398,10 @@ class ReplicationWorker:
                 )
                 async with self._client.open_ledger_as_admin(ledger_id, recover=True):
                     pass
+
+
+def _task_scope(runtime: Runtime) -> TaskScope:
+    return TaskScope(runtime, "replication worker", lambda *_: None)  # each task's error is awaited
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:

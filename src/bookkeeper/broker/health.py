@@ -3,6 +3,8 @@
 A broker with failing partitions probes the registered bookies, and publishes the result. If some do not respond, the
 other brokers do the same. It leaves the cluster only while a registered broker reaches more bookies. So bookies that
 are full or stopped move nothing, and the last broker stays.
+
+It also leaves while its machine is demoted, unless no other broker can serve. Its clients then move as after a failure.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from itertools import islice
 from textwrap import shorten
 
 from ..errors import BKError, MetadataError
+from ..metadata.observations import Observations, demoted_in
 from ..metadata.tree import EphemeralNode
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
@@ -47,11 +50,14 @@ class Health:
         self._others: list[BrokerReport] = []
         self._published: tuple[BrokerReport, EphemeralNode] | None = None
         self._worse_since: float | None = None
+        self._is_cut_off = self._is_machine_demoted = False
         self._tasks = TaskScope(shared.runtime, "broker health")
 
     def start(self) -> None:
         self._tasks.spawn(repeat("watching the brokers' reports", self._follow, 0.1), name="reports")
         self._tasks.spawn(repeat("checking the broker's health", self._check, CHECK_SECONDS), name="checks")
+        if self._namespace.client.context.config.machineId:
+            self._tasks.spawn(repeat("watching for demotions", self._follow_demotions, 0.1), name="demotions")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -62,6 +68,23 @@ class Health:
             async for _ in changes:
                 self._others = [each for each in await self._reports.read() if each.address != self._cluster.address]
 
+    async def _follow_demotions(self) -> None:
+        context = self._namespace.client.context
+        async with aclosing(Observations(context.driver.unwrapped).watch()) as changes:
+            async for observations in changes:
+                self._is_machine_demoted = demoted_in(observations) == context.config.machineId
+                self._step_aside_or_return()
+
+    def _step_aside_or_return(self) -> None:
+        cluster, cut_off = self._cluster, {each.address for each in self._others if each.is_cut_off}
+        host = cluster.address.rpartition(":")[0]  # another broker of this machine leaves too
+        others = (node.address for node in cluster.brokers.values() if node.address.rpartition(":")[0] != host)
+        demoted = self._is_machine_demoted and not cut_off.issuperset(others)
+        if demoted and not cluster.demoted:
+            log.warning("broker %d gives up its partitions and groups while its machine is demoted", cluster.node_id)
+        cluster.demoted = demoted
+        cluster.set_aside(demoted or self._is_cut_off)
+
     async def _failing(self) -> dict[str, str]:
         coordinators, partitions = self._coordinators.open.values(), one_by_one(self._partitions.open.values())
         failing = {each.topic.stream(each.index): cause for each in coordinators if (cause := each.outage)}
@@ -69,22 +92,22 @@ class Health:
 
     async def _check(self) -> None:
         cluster, report = self._cluster, None
-        if cluster.aside or await self._failing() or any(each.is_cut_off for each in self._others):
+        if self._is_cut_off or await self._failing() or any(each.is_cut_off for each in self._others):
             report = await self._probe()
         registered = {node.path for node in cluster.brokers.values()}
         rivals = [each for each in self._others if each.registration in registered]
         if report is None or not report.is_cut_off or not any(map(report.is_worse_than, rivals)):
-            self._worse_since = None
-            cluster.set_aside(False)
+            self._worse_since, self._is_cut_off = None, False
         elif self._worse_since is None:
             self._worse_since = self._runtime.now()
-        elif self._runtime.now() - self._worse_since >= CONFIRM_SECONDS and not cluster.aside:
+        elif self._runtime.now() - self._worse_since >= CONFIRM_SECONDS and not self._is_cut_off:
             log.warning(
                 "broker %d gives up its partitions and groups until it reaches these bookies again: %s",
                 cluster.node_id,
                 ", ".join(report.unreached),
             )
-            cluster.set_aside(True)
+            self._is_cut_off = True
+        self._step_aside_or_return()
         await self._publish(report)
 
     async def _probe(self) -> BrokerReport:

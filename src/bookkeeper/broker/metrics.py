@@ -35,7 +35,8 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
         return Reply(200, out.page().encode(), METRICS)
 
     async def ready(_request: Request) -> Reply:
-        return text("OK") if broker.cluster.active else text("the broker is not registered", 503)
+        is_well = broker.cluster.active or broker.cluster.demoted  # its machine's bookies must stay in service
+        return text("OK") if is_well else text("the broker is not registered", 503)
 
     host, _, port = address.rpartition(":")
     server = AdminServer(runtime, Routes({"/metrics": metrics, "/ready": ready}))

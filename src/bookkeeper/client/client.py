@@ -76,7 +76,7 @@ from .arguments import (
     check_write_flags,
     custom_metadata_of,
 )
-from .context import ClientContext
+from .context import ClientContext, SlowBookie
 from .deletion import OF_A_STREAM, fence_segment
 from .deprecated import HidesInternals, recover_argument
 from .opening import Opening
@@ -169,7 +169,7 @@ class BookKeeper(HidesInternals, internal="context"):
         stats = ClientStats()
         self._quarantine = Quarantine(runtime, config, driver.flags.health_check_enabled)
         self._bookies = ConnectionPool(runtime, config, self._driver.discovery, on_failure=self._quarantine.failed)
-        slow: dict[BookieId, bool] = {}
+        slow: dict[BookieId, SlowBookie] = {}
         failed_handshake = self._bookies.failed_handshake_recently
         self._placement = EnsemblePlacement(
             runtime,

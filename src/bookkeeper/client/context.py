@@ -240,6 +240,16 @@ class IdleWriter(Protocol):
 
 
 @dataclass(slots=True)
+class SlowBookie:
+    """What the search for slow bookies and the writers tell each other about one."""
+
+    is_behind: bool = True
+    """Whether it has a long queue at the moment."""
+    dropped: int = 0
+    """The copies that writers have given up since the last sample."""
+
+
+@dataclass(slots=True)
 class ClientContext:
     """The settings, connections, placement and metadata store that a client shares with every ledger it opens."""
 
@@ -257,8 +267,8 @@ class ClientContext:
     batch_support: BatchSupport = field(default_factory=BatchSupport)
     probes: dict[BookieId, asyncio.Task[bool]] = field(default_factory=dict)
     """For each failed bookie, the task that checks whether it responds again. All writers share these tasks."""
-    slow_bookies: dict[BookieId, bool] = field(default_factory=dict)
-    """The bookies that are far behind their peers, and whether each is on probation. `SlowBookies` maintains it."""
+    slow_bookies: dict[BookieId, SlowBookie] = field(default_factory=dict)
+    """The bookies that are far behind their peers. `SlowBookies` maintains it."""
     ensemble_change_disabled: bool = False
     """Whether the feature `disable_ensemble_change` is on, so that writers do not replace failed bookies."""
     closed: bool = False

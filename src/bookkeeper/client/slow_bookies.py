@@ -10,14 +10,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
+from collections.abc import Awaitable
 from itertools import islice
 
 from ..errors import MetadataError
 from ..metadata.bookie_records import BookieRecords, SlowReport
+from ..metadata.observations import Observation, Observations
 from ..quorum.lag import Backlog, Lag, Sample
 from ..runtime.awake import AwakeClock
 from ..types import BookieId
-from .context import ClientContext
+from .context import ClientContext, SlowBookie
 from .wire.connection import Connection
 from .wire.pool import ConnectionPool
 
@@ -65,13 +67,14 @@ class SlowBookies:
         for bookie in dict.fromkeys((*lags, *samples)):
             if bookie not in lags:
                 lags[bookie] = Lag(self._limit, self._headroom, now)
-                samples[bookie].offered_bytes = 0  # the bytes of an unknown period
+                samples[bookie].offered = samples[bookie].offered_bytes = 0  # those of an unknown period
             lags[bookie].count_load(samples[bookie])
         for bookie, lag in lags.items():
             sample = samples[bookie]
+            if (verdict := self._context.slow_bookies.get(bookie)) is not None:
+                sample.dropped, verdict.dropped = verdict.dropped, 0
             peers = [each for each in self._peers(bookie) if each in lags] if sample.delay else []
-            delays = sorted(samples[each].delay for each in peers) or [sample.delay]
-            lag.update(now, sample, delays[len(delays) // 2], max((lags[each].load for each in peers), default=0.0))
+            lag.update(now, sample, [(lags[each], samples[each]) for each in peers])
             self._publish(bookie, lag)
         for each in self._backlogs:
             each.allow(lags[each.bookie].allowance)
@@ -80,13 +83,17 @@ class SlowBookies:
             lags.clear()
 
     def _peers(self, bookie: BookieId) -> list[BookieId]:
-        """List the working bookies that get the same entries as this one."""
+        """List the working bookies that get the same entries as this one.
+
+        Those on the client's machine count only if there are no others, because they do not share its link.
+        """
         connections = (each for each in self._backlogs if each.bookie == bookie)
         routes = (route for each in connections for route in islice(each.traffic.in_use, ROUTES_COMPARED))
         busiest = max(routes, key=lambda route: route.sent - route.answered, default=None)
-        slow, writable = self._context.slow_bookies, self._context.placement.writable
+        placement, own = self._context.placement, self._context.config.machineId
         ensemble = busiest.ensemble if busiest else ()
-        return [each for each in ensemble if each != bookie and each not in slow and each in writable]
+        peers = [each for each in ensemble if each != bookie and each in placement.writable]
+        return [each for each in peers if placement.machines.of(each) != own] or peers
 
     def _publish(self, bookie: BookieId, lag: Lag) -> None:
         context, slow = self._context, self._context.slow_bookies
@@ -94,30 +101,38 @@ class SlowBookies:
             context.placement.note_slow([bookie])
         if lag.slow and bookie not in slow:
             log.warning(
-                "bookie %s is far slower than its peers. Writers replace or skip it where they can, so copies are "
-                "missing until their ledgers are repaired. Check its network link and its journal disk",
+                "bookie %s is far slower than its peers. Writers replace it or stop waiting for it where they can, "
+                "so copies are missing until their ledgers are repaired. Check its network link and its journal disk",
                 bookie,
             )
         if lag.slow:
-            slow[bookie] = lag.on_probation
+            slow.setdefault(bookie, SlowBookie()).is_behind = lag.is_behind
             if bookie not in self._reports:
                 self._reports[bookie] = context.tasks.spawn(self._report(bookie), name=f"report of {bookie}")
         elif slow.pop(bookie, None) is not None:
-            log.warning("bookie %s no longer counts as slow, and writers use it again", bookie)
+            log.warning("bookie %s no longer counts as slow, and writers wait for it again", bookie)
 
     async def _report(self, bookie: BookieId) -> None:
-        runtime = self._context.runtime
+        """Keep the report on a slow bookie, and on a machine of the cluster also its observation."""
+        context, runtime = self._context, self._context.runtime
+        records, observations = BookieRecords(context.driver.unwrapped), Observations(context.driver.unwrapped)
         try:
-            while bookie in self._context.slow_bookies:
-                await self._store(bookie, SlowReport(runtime.wall_ms(), runtime.hostname()))
+            while bookie in context.slow_bookies:
+                await _store(bookie, records.report_slow(bookie, SlowReport(runtime.wall_ms(), runtime.hostname())))
+                if own := context.config.machineId:
+                    seen = Observation(own, [context.placement.machines.of(bookie)])
+                    await _store(bookie, observations.publish(seen))
                 await asyncio.sleep(REPORT_SECONDS)
-            await self._store(bookie, None)
+            await _store(bookie, records.report_slow(bookie, None))
         finally:
             del self._reports[bookie]
+            if not context.closed:  # or it ends with the session
+                await _store(bookie, observations.withdraw())
 
-    async def _store(self, bookie: BookieId, report: SlowReport | None) -> None:
-        try:
-            async with asyncio.timeout(REPORT_SECONDS):
-                await BookieRecords(self._context.driver.unwrapped).report_slow(bookie, report)
-        except (MetadataError, TimeoutError) as error:
-            log.info("cannot update the report on the slow bookie %s: %r", bookie, error)
+
+async def _store(bookie: BookieId, change: Awaitable[None]) -> None:
+    try:
+        async with asyncio.timeout(REPORT_SECONDS):
+            await change
+    except (MetadataError, TimeoutError) as error:
+        log.info("cannot update the report on the slow bookie %s: %r", bookie, error)

@@ -19,6 +19,7 @@ from ..metadata.ca_status import read_ca_statuses
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
+from ..metadata.observations import Observations, demoted_in
 from ..metadata.profile_list import StoredProfiles
 from ..metadata.rebalance_status import read_status
 from ..metadata.restores import RestoreRecords
@@ -69,6 +70,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot.health = await read_health(driver, snapshot.bookies)
     snapshot.waiting = await BookieRecords(driver).waiting(snapshot.down, snapshot.now_ms)
     snapshot.lagging = await BookieRecords(driver).slow(snapshot.available, snapshot.now_ms)
+    snapshot.demoted = demoted_in(await Observations(driver).read())
     snapshot.auditor = await driver.auditor.current()
     snapshot.repair_enabled = await driver.underreplication.is_enabled()
     with suppress(NotInitialized):  # no auditor has run yet

@@ -137,6 +137,8 @@ class Snapshot:
     """For each bookie that is down because it waits for a disk: why each failed directory is not substituted."""
     lagging: dict[BookieId, SlowReport] = field(default_factory=dict)
     """The bookies that a client has recently found too slow for its writers."""
+    demoted: str | None = None
+    """The machine that most others find slow."""
     auditor: BookieId | None = None
     repair_enabled: bool = True
     delay: int = 0

@@ -225,6 +225,10 @@ class BookieRecords:
         reports = zip(names, (_SLOW.decode_or_none(node.data) if node else None for node in nodes), strict=True)
         return {bookie: each for bookie, each in reports if each and abs(now_ms - each.time_ms) < SLOW_REPORT_MS}
 
+    async def all_slow(self, now_ms: int) -> frozenset[BookieId]:
+        """List the bookies that a client finds slow."""
+        return frozenset(await self.slow(await self._owners(SLOW), now_ms))
+
     # --- refills ---
 
     async def announce_refill(self, bookie: BookieId, *, first_round: bool = False) -> None:

@@ -17,6 +17,7 @@ from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError, MetadataError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
+from ..metadata.observations import Observations, demoted_in
 from ..processes.supervisor import Child, on_stop_signal, write_line
 from ..runtime import Runtime, TaskScope
 from ..streams.features import Feature
@@ -49,6 +50,8 @@ RESTART_SECONDS = 600.0
 
 LEVEL_SECONDS = 30.0
 """The interval of checks for `metadata upgrade`."""
+
+RECONNECT_SECONDS = 2.0
 
 STATE_SETTINGS = {RETIRING: {"forceReadOnlyBookie": "true"}, REFILLING: defaults.REFILL}
 
@@ -162,6 +165,7 @@ class _JoinedSupervisor(NodeSupervisor):
         self._tasks.spawn(self._obey(), name="state")
         self._tasks.spawn(self._call_back(), name="calls")
         self._tasks.spawn(self._record_level(), name="level")
+        self._tasks.spawn(self._follow_demotions(), name="demotions")
         self._tasks.spawn(node.certificates.keep(keeper.host, self._connect, self._restart_in_turn), name="certs")
         try:
             return await super().run()
@@ -214,6 +218,17 @@ class _JoinedSupervisor(NodeSupervisor):
                     if Feature.MOVING_MACHINES.suits_format(level := await format_level(driver)):
                         storage.save(replace(storage.record, format_level=level))
             await asyncio.sleep(LEVEL_SECONDS)
+
+    async def _follow_demotions(self) -> NoReturn:
+        own = self._plan.shared.get("machineId", self._address)
+        while True:
+            with suppress(BookKeeperError):  # others log the failures of the store
+                async with self._connect() as driver, aclosing(Observations(driver).watch()) as changes:
+                    async for observations in changes:
+                        self._keeper.is_demoted = demoted_in(observations) == own
+                        if self._keeper.is_demoted:
+                            self._keeper.hurry()
+            await asyncio.sleep(RECONNECT_SECONDS)
 
     async def _obey(self) -> NoReturn:
         while True:

@@ -19,9 +19,9 @@ A failed bookie that cannot be replaced is *skipped*, provided that every write 
 the ensemble and is sent nothing until `rejoin`. When further failures break the quorum, all bookies are tried once more
 before the writer gives up: in a rolling restart, the skipped one may have returned a moment ago.
 
-A *slow* bookie is skipped or replaced in the same way, but by choice, so that must never stop the writer. It is skipped
-only while the others are healthy, and `recall` ends that without the metadata store. Replacing it counts against no
-limit.
+A *slow* bookie becomes *optional*: its acks still count, but a confirmed entry does not wait for it, and its failure
+starts a change only if an entry needs it. Replacing it is a choice, so that must never stop the writer, and counts
+against no limit.
 """
 
 from __future__ import annotations
@@ -158,10 +158,9 @@ class EnsembleKeeper:
         "held",
         "index_of",
         "late_failures",
-        "probation",
+        "optional",
         "rounds",
         "skipped",
-        "slow",
         "window",
     )
 
@@ -177,10 +176,8 @@ class EnsembleKeeper:
         """Indexes that get nothing until the running change, or the pause before a retry, is over."""
         self.skipped: dict[int, BookieId] = {}
         """Failed bookies without a replacement. The others still form an ack quorum."""
-        self.slow = 0
-        """The mask of the skipped indexes whose bookies work, but were too slow."""
-        self.probation = 0
-        """The mask of the slow indexes that get entries again, although the writer does not wait for them."""
+        self.optional = 0
+        """The mask of the indexes whose bookies are too slow, and may miss copies."""
         self._retried_at: int | None = None  # the head when all bookies were last given another try
         self._failed_before: dict[BookieId, None] = {}  # all that were to be replaced, ever
         self.rounds = 0
@@ -204,6 +201,7 @@ class EnsembleKeeper:
             + ":held" * (index in self.held)
             + ":delayed" * (index in self.delayed)
             + ":skipped" * (index in self.skipped)
+            + ":optional" * (self.optional >> index & 1)
             for index, bookie in enumerate(self.ensemble)
         ]
         state = " changing" * self.changing + " disabled" * self.changes_disabled
@@ -216,8 +214,6 @@ class EnsembleKeeper:
         found = [*map(self.index_of, self.ensemble)]
         assert found == [*map(self.ensemble.index, self.ensemble)], f"the index is that of the ensemble: {self}"
         assert all(index in places for index in self.held), f"held indexes exist: {self}"
-        assert not self.slow & ~mask_of(self.skipped), f"slow indexes are skipped: {self}"
-        assert not self.probation & ~self.slow, f"only slow indexes are on probation: {self}"
         assert self.held or not self.changing, f"a change is about some index: {self}"
         for index, bookie in (*self.delayed.items(), *self.skipped.items()):
             assert index in places, f"delayed indexes exist: {self}"
@@ -231,7 +227,7 @@ class EnsembleKeeper:
     @property
     def at_rest(self) -> bool:
         """No change is under way or due, and every index is sent to."""
-        return not (self.changing or self.delayed or self.held or self.skipped)
+        return not (self.changing or self.delayed or self.held or self.skipped or self.optional)
 
     # --- failures ---
 
@@ -245,7 +241,7 @@ class EnsembleKeeper:
                 return GiveUp(code)
         marked, incomplete = self.window.fail(index, [entry_id for entry_id, _ in failed])
         self.late_failures += marked - len(incomplete)
-        if self._policy.delay_changes:
+        if self._policy.delay_changes or self.optional >> index & 1:
             read_only = {entry_id for entry_id, code in failed if code == WriteOnReadOnlyError.code}
             return self._change_if_needed(incomplete, read_only)
         if incomplete:
@@ -324,27 +320,23 @@ class EnsembleKeeper:
 
     # --- slow bookies ---
 
-    def can_skip_slow(self, index: int) -> bool:
-        """Whether every entry, pending or future, can reach its ack quorum without this index."""
-        window = self.window
-        if not self._may_choose or index in self.skipped or not window.can_skip([*self.skipped, index]):
-            return False
-        return not window.any_pending_failed(~mask_of(self.skipped))
+    def can_make_optional(self, index: int) -> bool:
+        """Whether every entry can reach its ack quorum without this index, which is not optional yet."""
+        is_awaited = index not in self.skipped and not self.optional >> index & 1
+        return self._may_choose and is_awaited and self.window.can_skip([*self.skipped, index])
 
-    def skip_slow(self, index: int) -> None:
-        """Stop sending to a slow bookie and waiting for it. The caller has marked the ledger."""
-        assert self.can_skip_slow(index), self
-        self.skipped[index] = self.ensemble[index]
-        self.slow |= 1 << index
-        self.window.skip(self.skipped)
+    def set_optional(self, mask: int) -> None:
+        """Stop waiting for exactly these indexes. The caller has marked the ledger for each."""
+        self.optional = mask
+        self.window.make_optional(mask)
 
     def can_replace_slow(self, index: int) -> bool:
-        """Whether the settings allow an ensemble change now for a slow bookie. It is skipped first, if it can be."""
-        if not self._may_choose or self.rounds >= self._policy.max_changes:
+        """Whether the settings allow an ensemble change now for a slow bookie. It becomes optional first, if it can."""
+        if not self._may_choose or self.rounds >= self._policy.max_changes or index in self.skipped:
             return False
-        if index in self.skipped:
-            return bool(self.slow >> index & 1) and not self._policy.delay_changes
-        return not self.window.can_skip([*self.skipped, index])
+        if self.window.can_skip([*self.skipped, index]):
+            return bool(self.optional >> index & 1) and not self._policy.delay_changes
+        return True
 
     def replace_slow(self, index: int, spare: BookieId) -> AskForChange:
         """Start the change that `can_replace_slow` allows."""
@@ -352,10 +344,6 @@ class EnsembleKeeper:
         self.held[index] = None
         self.window.paused = True
         return AskForChange({index: self.ensemble[index]}, spare=spare)
-
-    def recall(self) -> Resend:
-        """Use the skipped slow bookies again, because the ack quorum may need them."""
-        return self._resend([index for index in self.skipped if self.slow >> index & 1 and index not in self.held])
 
     @property
     def _may_choose(self) -> bool:
@@ -421,8 +409,6 @@ class EnsembleKeeper:
     def _resend(self, indexes: Sequence[int]) -> Resend:
         for index in indexes:
             self.skipped.pop(index, None)
-        self.slow &= mask_of(self.skipped)
-        self.probation &= self.slow
         self.window.skip(self.skipped)
         return Resend(tuple(indexes))
 
@@ -438,6 +424,7 @@ class EnsembleKeeper:
         self.ensemble = tuple(ensemble)
         self.index_of = _places(self.ensemble)
         self.window.revoke(replaced)
+        self.set_optional(self.optional & ~mask_of(replaced))
         indexes = tuple(sorted({*replaced, *self.held}))
         self.held.clear()
         self.window.paused = False

@@ -6,15 +6,17 @@ its adds falls behind by 1 - r seconds per second. Backpressure hides that, so w
 for a limited *trial*.
 
 A bookie is slow if it has lost `limit` seconds in that way, or if it keeps pausing for half of that before each
-response. Either must be far more than its peers' delay. No single pause suffices, and a bookie that stops responding is
-left to the timeouts.
+response. Either must be far more than its peers' delay. If they are delayed too, it is slow once they have stored so
+much more that it would need `limit` seconds to catch up. No single pause suffices, and a bookie that stops responding
+is left to the timeouts.
 
-A slow bookie rests, and then gets entries *on probation*, without writers waiting for it. It must keep up with them.
+Writers keep offering entries to a slow bookie, without waiting for it. The verdict is lifted once it takes nearly all.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 EQUAL_PACE = 0.75
@@ -26,9 +28,11 @@ PEER_FACTOR = 4
 MIN_TRIAL_DELAY, TRIAL_SECONDS, TRIAL_PAUSE_SECONDS = 0.2, 1.0, 5.0
 """A trial starts at this delay, and lasts this long unless the bookie loses ground. The next one follows a pause."""
 
-FIRST_REST_SECONDS, LONGEST_REST_SECONDS = 5.0, 30.0
-PROBATION_SECONDS, UNUSED_SECONDS, MAX_RELAPSES = 10.0, 60.0, 4
-"""The length of probation, with adds and without any. Both double with each relapse, up to `MAX_RELAPSES` times."""
+KEPT_PACE = 0.9
+"""A slow bookie keeps up if it stores this share of its copies. The gap to `EQUAL_PACE` prevents flapping."""
+
+PROOF_SECONDS, UNUSED_SECONDS, MAX_RELAPSES = 10.0, 60.0, 4
+"""How long it must keep up, or get no adds. Both double with each relapse, up to `MAX_RELAPSES` times."""
 
 RELAPSE_SECONDS = 600.0
 """A bookie relapses if it is slow again within this time."""
@@ -49,6 +53,9 @@ class Sample:
     """The age of the oldest add in flight, in seconds."""
     in_flight: int = 0
     answered: int = 0
+    dropped: int = 0
+    """The copies that writers have given up."""
+    offered: int = 0
     offered_bytes: int = 0
     moving: bool = False
     """Whether bytes have left a send buffer in which they had to wait."""
@@ -59,7 +66,7 @@ class Backlog:
 
     def __init__(self) -> None:
         self._marks: deque[tuple[float, int]] = deque()  # a sample's time, and the adds sent by then
-        self._answered = self._abandoned = self._written = self._unsent = 0
+        self._sent = self._answered = self._abandoned = self._written = self._unsent = 0
         self._progress_at = 0.0
 
     def add_to(self, sample: Sample, now: float, sent: int, answered: int, written: int, unsent: int) -> None:
@@ -77,9 +84,10 @@ class Backlog:
         sample.delay = max(sample.delay, now - marks[0][0] if marks else 0.0)
         sample.in_flight += sent - answered - self._abandoned
         sample.answered += answered - self._answered
+        sample.offered += sent - self._sent
         sample.offered_bytes += written - self._written
         sample.moving |= moving
-        self._answered, self._written, self._unsent = answered, written, unsent
+        self._sent, self._answered, self._written, self._unsent = sent, answered, written, unsent
 
 
 class Lag:
@@ -88,23 +96,28 @@ class Lag:
     def __init__(self, limit: float, headroom: float, now: float) -> None:
         """A trial may queue what the bookie stores in `headroom` seconds."""
         self.slow = False
-        self.on_probation = False
+        self.is_behind = False
+        """Whether it is slow and has a long queue, so that it should get only the copies that a quorum needs."""
         self.trails = False
         """Whether the bookie is well behind its peers at the moment, so that reads should avoid it."""
         self.allowance = 0
         """The adds that may be in flight to it despite a full send buffer."""
-        self.load = 0.0
+        self.load = self.adds = 0.0
+        """The bytes and adds that it has been sent recently."""
         self._limit = limit
         self._headroom = headroom
         self._now = self._answered_at = self._level_at = self._calm_at = self._trial_at = now
         self._delay = self._answered_delay = 0.0  # at the previous sample, and at the last one with responses
         self._peer_delays: deque[tuple[float, float]] = deque(maxlen=MAX_SAMPLES)  # by time; the delays descend
-        self._lost = self._paused = 0.0  # the evidence of both kinds, in seconds
+        self._lost = self._paused = self._outpaced = 0.0  # the evidence of each kind, in seconds
+        self._expected = 0.0  # the responses that an equal would have sent since its last one
         self._answered = 0  # since it was last level with the writers
         self._rate = 0.0  # responses per second while it was last behind
-        self._trial_base: int | None = None  # the adds in flight when the running trial began
-        self._rest = FIRST_REST_SECONDS
-        self._tried_at: float | None = None  # the first response of this probation
+        self._in_trial = False
+        self._trial_base = 0  # the adds in flight when the last trial began
+        self._excess = 0.0  # the further adds that it may still have
+        self._tried_at: float | None = None  # its first add since `_calm_at`
+        self._stored = self._dropped = 0  # since then
         self._relapses = 0
         self._relapse_until = now
 
@@ -115,23 +128,27 @@ class Lag:
 
     def count_load(self, sample: Sample) -> None:
         self.load = self.load * LOAD_DECAY + sample.offered_bytes
+        self.adds = self.adds * LOAD_DECAY + sample.offered
 
-    def update(self, now: float, sample: Sample, peer_delay: float, peer_load: float) -> None:
-        """Judge the bookie against the delay and `load` of those that get the same entries."""
+    def update(self, now: float, sample: Sample, peers: Sequence[tuple[Lag, Sample]]) -> None:
+        """Judge the bookie against those that get the same entries."""
+        delays = sorted(each.delay for _, each in peers) or [sample.delay]
+        peer_delay = delays[(len(delays) - 1) // 2]
         floor = PEER_FACTOR * self._worst_peer_delay(now, max(sample.delay, self._delay), peer_delay)
         self.trails = sample.delay >= max(self._limit / 4, floor)
         self._answered += sample.answered
         if sample.delay and self._answered:
             self._rate = self._answered / max(now - self._level_at, sample.delay)
         if self.slow:
-            self._follow_probation(now, sample, floor)
+            self._follow_recovery(now, sample, peer_delay)
         else:
-            self._weigh(now, sample, floor, min(1.0, peer_load / self.load) if self.load else 1.0)
-            self._follow_trial(now, sample, peer_delay)
+            self._compare_pace(now, sample, peers)
+            self._weigh(now, sample, floor, max((self._load_share(peer) for peer, _ in peers), default=0.0))
+        self._follow_trial(now, sample, peer_delay)
         if sample.answered or not sample.delay:
             self._answered_at, self._answered_delay = now, sample.delay
         if not sample.delay:
-            self._level_at, self._answered, self._lost = now, 0, 0.0
+            self._level_at, self._answered, self._lost, self._outpaced, self._expected = now, 0, 0.0, 0.0, 0.0
         self._now, self._delay = now, sample.delay
 
     def _worst_peer_delay(self, now: float, seconds: float, peer_delay: float) -> float:
@@ -144,6 +161,18 @@ class Lag:
             delays.popleft()
         return delays[0][1]
 
+    def _load_share(self, peer: Lag) -> float:
+        return min(1.0, peer.load / self.load) if self.load else 1.0
+
+    def _compare_pace(self, now: float, sample: Sample, peers: Sequence[tuple[Lag, Sample]]) -> None:
+        """Count the time that the bookie would need for what an equal of its peers would have stored meanwhile."""
+        shares = [self._load_share(peer) * each.answered / peer.adds for peer, each in peers if peer.adds > 0]
+        self._expected += EQUAL_PACE * self.adds * sum(shares) / max(len(shares), 1)
+        if sample.answered and self._rate:
+            most = min(PEER_FACTOR * (now - self._answered_at), self._limit / 2)
+            self._outpaced = max(0.0, self._outpaced + min((self._expected - sample.answered) / self._rate, most))
+            self._expected = 0.0
+
     def _weigh(self, now: float, sample: Sample, floor: float, load_share: float) -> None:
         """Update the evidence. A bookie that gets more than its peers need only store as much as they do."""
         limit, silence = self._limit, now - self._answered_at
@@ -154,34 +183,40 @@ class Lag:
             self._paused += limit / 2 if silence >= max(limit / 2, floor) else -2 * (now - self._now)
         self._paused = max(0.0, self._paused - (0.0 if sample.delay else (now - self._now) / 20))
         crawls = sample.moving and not sample.answered and silence >= max(4 * limit, floor)
-        if self._lost >= max(limit, floor) or self._paused >= 2 * limit or crawls:
-            self.slow, self._calm_at, self._rest = True, now, FIRST_REST_SECONDS
+        is_outpaced = min(self._outpaced, sample.delay) >= limit
+        if self._lost >= max(limit, floor) or self._paused >= 2 * limit or crawls or is_outpaced:
+            self.slow = self.is_behind = True
+            self._restart_proof(now)
             self._relapses = min(self._relapses + 1, MAX_RELAPSES) if now < self._relapse_until else 0
-            self._lost = self._paused = 0.0
+            self._lost = self._paused = self._outpaced = 0.0
 
     def _follow_trial(self, now: float, sample: Sample, peer_delay: float) -> None:
-        alone = not self.slow and sample.delay >= max(MIN_TRIAL_DELAY, PEER_FACTOR * peer_delay)
-        if self._trial_base is None:
-            if alone and sample.answered and now >= self._trial_at:
-                self._trial_base, self._trial_at = sample.in_flight, now
-        elif self.slow or not (now < self._trial_at + TRIAL_SECONDS or (alone and self._lost)):
-            self._trial_base, self._trial_at = None, now + (sample.delay and sample.delay + TRIAL_PAUSE_SECONDS)
-        self.allowance = 0 if self._trial_base is None else self._trial_base + round(self._rate * self._headroom)
+        """After a trial, writers get half of the bookie's pace until its queue is as before, instead of a pause."""
+        margin = min(PEER_FACTOR * peer_delay, peer_delay + self._limit / 2)
+        alone = not self.slow and sample.delay >= max(MIN_TRIAL_DELAY, margin)
+        if not self._in_trial:
+            self._excess = max(0.0, self._excess - sample.answered / 2) if sample.delay else 0.0
+            if alone and sample.answered and now >= self._trial_at and not self._excess:
+                self._in_trial, self._trial_base, self._trial_at = True, sample.in_flight, now
+        elif self.slow or not (now < self._trial_at + TRIAL_SECONDS or (alone and self._lost) or self._outpaced):
+            self._in_trial, self._trial_at = False, now + (sample.delay and sample.delay + TRIAL_PAUSE_SECONDS)
+            self._excess = min(self._excess, sample.in_flight - self._trial_base)
+        if self._in_trial:
+            self._excess = self._rate * self._headroom
+        self.allowance = self._trial_base + round(self._excess) if self._excess > 0 else 0
 
-    def _follow_probation(self, now: float, sample: Sample, floor: float) -> None:
-        if sample.delay >= max(0.4 * self._limit, floor):  # less than any evidence of slowness, to prevent flapping
-            if self.on_probation:
-                self._rest = min(2 * self._rest, LONGEST_REST_SECONDS)
-            self._calm_at = now
-        self.on_probation = now >= self._calm_at + self._rest
-        if not self.on_probation:
-            self._tried_at = None
+    def _follow_recovery(self, now: float, sample: Sample, peer_delay: float) -> None:
+        self.is_behind = sample.delay >= peer_delay + 0.4 * self._limit  # less than any evidence of slowness
+        self._stored += sample.answered
+        self._dropped += sample.dropped
+        if self._stored < KEPT_PACE * (self._stored + self._dropped) or (self.is_behind and not self._dropped):
+            self._restart_proof(now)  # in the second case its writers wait for it
         elif self._tried_at is None and sample.in_flight + sample.answered:
             self._tried_at = now
-        start, seconds = (
-            (self._calm_at, UNUSED_SECONDS) if self._tried_at is None else (self._tried_at, PROBATION_SECONDS)
-        )
+        start, seconds = (self._calm_at, UNUSED_SECONDS) if self._tried_at is None else (self._tried_at, PROOF_SECONDS)
         if now >= start + seconds * 2**self._relapses:
-            self.slow = self.on_probation = False
+            self.slow = self.is_behind = False
             self._relapse_until = now + RELAPSE_SECONDS
-        self.allowance = round(self._rate * self._headroom) if self.on_probation else 0
+
+    def _restart_proof(self, now: float) -> None:
+        self._calm_at, self._tried_at, self._stored, self._dropped = now, None, 0, 0

@@ -10,7 +10,7 @@ Life of an entry (spec client §5.3 to §5.5)
     fail      an index refused it or will not respond: still unacked there, and *failed*
     complete  unacked at no more than Wq - Aq indexes
     confirm   complete, like all entries before it: no longer pending; `head` and the LAC advance
-    settle    confirmed, and every index has acked or failed: removed
+    settle    confirmed, and every index has acked, has failed or is optional: removed
 
 An ensemble change can make a complete entry incomplete again (`revoke`), because a recovering client will not ask the
 replaced bookie. A confirmation is final, so none is made during a change (`paused`).
@@ -62,8 +62,8 @@ class PendingWindow:
     """The unsettled entries of one writer. Masks have bit `i` for ensemble index `i`."""
 
     __slots__ = (
-        "_deferred_sync", "_skipped", "_slack", "_write_masks", "_write_quorum", "accept", "acked_times", "head", "lac",
-        "lap", "length", "now", "open", "paused", "unsettled_bytes",
+        "_deferred_sync", "_optional", "_skipped", "_slack", "_write_masks", "_write_quorum", "accept", "acked_times",
+        "head", "lac", "lap", "length", "now", "open", "paused", "unsettled_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -75,6 +75,7 @@ class PendingWindow:
         self._slack = distribution.write_quorum - distribution.ack_quorum
         self._deferred_sync = deferred_sync
         self._skipped = 0  # mask of the indexes from which no response is expected
+        self._optional = 0  # mask of those for which a confirmed entry does not wait
         self.open: dict[int, PendingAdd] = {}
         """Unsettled entries by id, in the order of sending. Read only."""
         self.acked_times = [_NEVER] * distribution.ensemble_size
@@ -168,6 +169,7 @@ class PendingWindow:
             waiter, add.waiter = add.waiter, None
             if waiter is not None and not waiter.done():
                 waiter.set_result(entry_id)
+            add.failed |= add.unacked & self._optional
             self._settle_if_answered(entry_id, add)
         return last - before
 
@@ -252,10 +254,6 @@ class PendingWindow:
         add = self.open.get(entry_id)
         return [] if add is None else _indexes(add.failed)
 
-    def any_pending_failed(self, mask: int) -> bool:
-        """Whether one of these indexes failed an unconfirmed entry."""
-        return any(add.failed & mask != 0 and entry_id > self.head for entry_id, add in self.open.items())
-
     def hopeless(self, entry_id: int) -> bool:
         """Whether so many indexes failed an entry that the others cannot form its ack quorum."""
         return len(self.failed_indexes(entry_id)) > self._slack
@@ -273,6 +271,14 @@ class PendingWindow:
         self._skipped = mask_of(indexes)
         for index in _indexes(self._skipped):
             self.fail(index, self.unanswered(index))
+
+    def make_optional(self, mask: int) -> None:
+        """Let confirmed entries wait for all indexes but these. Pending entries may still need them."""
+        self._optional = mask
+        for entry_id, add in list(self.open.items()) if mask else []:
+            if entry_id <= self.head:
+                add.failed |= add.unacked & mask
+                self._settle_if_answered(entry_id, add)
 
     def revoke(self, indexes: Iterable[int]) -> None:
         """These bookies were replaced: pending entries lose their acks, and confirmed ones stop waiting for them."""

@@ -172,6 +172,7 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "lost-bookies": (replace(SOUND, cookies=frozenset(BOOKIES)), Severity.WARNING),
     "no-cookie": (replace(SOUND, cookies=frozenset((A, B))), Severity.WARNING),
     "bookie-refilling": (replace(SOUND, refilling=frozenset((A,))), Severity.WARNING),
+    "demoted-machine": (replace(SOUND, demoted="m2"), Severity.WARNING),
     "lagging-bookies": (replace(SOUND, lagging={B: SlowReport(0, "app")}), Severity.WARNING),
     "slow-bookies": (replace(SOUND, bookies=SLOW), Severity.WARNING),
     "read-only": (

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Container, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 from ...client.adds.encoding import RECOVERY_FLAGS
@@ -25,8 +26,9 @@ from ..fragments import Fragment
 from ..moves import copies
 from ..space import Space
 from ..stats import WorkerStats
-from .pace import Pace
+from .pace import SMALL_PIECE, Pace
 from .sources import Sources
+from .yielding import Yielding
 
 MAX_SINGLE_READS = 256
 """The most entries in a batch of single reads. Later entries may be larger than the estimate."""
@@ -57,6 +59,8 @@ class Batch:
     """The stored bytes of each entry, by id."""
     read_seconds: float
     """The time that reading them took."""
+    yields: bool = False
+    """Whether a target is slow, and its writers come first."""
 
 
 class Copier:
@@ -71,6 +75,7 @@ class Copier:
         first_batch: int,
         stats: WorkerStats,
         space: Space | None = None,
+        yielding: Yielding | None = None,
     ) -> None:
         """Create a copier. `first_batch` is the number of entries to read before their sizes are known."""
         self._context = context
@@ -80,6 +85,7 @@ class Copier:
         self._first_batch = first_batch
         self._stats = stats
         self._space = space
+        self._yielding = yielding
         self.progress = Progress()
 
     async def copy(
@@ -123,9 +129,12 @@ class Copier:
         sources = Sources(self._context, self._replicas, fragment, avoided)
         at = fragment.first
         while at <= fragment.last:
-            started = self._context.runtime.now()
-            entries = await sources.read_batch(at, min(BATCH_ENTRIES, fragment.last + 1 - at), self._pace.piece, chosen)
-            count = max(entries) + 1 - at if entries else self._next_count()
+            spared = await self._yielding.spared(self._replicas.metadata) if self._yielding else frozenset()
+            sources.avoided |= spared
+            yields = not spared.isdisjoint(chosen.values())
+            started, piece = self._context.runtime.now(), SMALL_PIECE if yields else self._pace.piece
+            entries = await sources.read_batch(at, min(BATCH_ENTRIES, fragment.last + 1 - at), piece, chosen)
+            count = max(entries) + 1 - at if entries else self._next_count(piece)
             needed = copies(fragment, chosen, at, at + count - 1)
             if only is not None:
                 needed = {bookie: [entry for entry in wanted if entry in only] for bookie, wanted in needed.items()}
@@ -141,12 +150,12 @@ class Copier:
                 written = sum(len(entries[entry]) for wanted in needed.values() for entry in wanted)
                 await self._pace.spend(max(sum(sizes), written))  # several targets may need the same entries
             if needed:
-                yield Batch(needed, entries, seconds)
+                yield Batch(needed, entries, seconds, yields)
 
-    def _next_count(self) -> int:
+    def _next_count(self, piece: int) -> int:
         if not self.progress.entries:
             return min(self._first_batch, MAX_SINGLE_READS)
-        return max(1, min(MAX_SINGLE_READS, self._pace.piece // self.progress.entry_size))
+        return max(1, min(MAX_SINGLE_READS, piece // self.progress.entry_size))
 
     async def _read(self, sources: Sources, entry_ids: Sequence[int]) -> dict[int, bytes]:
         try:
@@ -159,10 +168,11 @@ class Copier:
         by_bookie = {bookie: [len(batch.entries[i]) for i in wanted] for bookie, wanted in batch.needed.items()}
         if self._space is not None:
             await self._space.take({bookie: sum(each) for bookie, each in by_bookie.items()})
-        started = self._context.runtime.now()
-        await targets.write(batch)
         sizes = [size for each in by_bookie.values() for size in each]
-        seconds = self._context.runtime.now() - started
+        async with self._yielding.turn(sum(sizes)) if self._yielding and batch.yields else nullcontext():
+            started = self._context.runtime.now()
+            await targets.write(batch)
+            seconds = self._context.runtime.now() - started
         self._stats.written(sizes, seconds)
         self._pace.took(batch.read_seconds + seconds)
 

@@ -97,7 +97,8 @@ class Cluster:
         self.lost_at: float | None = None
         """When this broker lost its registration, until it has a new one."""
         self.aside = False
-        """Whether this broker stays unregistered, because it is cut off from the bookies."""
+        """Whether this broker stays unregistered, because it is cut off from the bookies or `demoted`."""
+        self.demoted = False
         self.failed_over_at = -math.inf
         """When the partitions of a broker that did not stop cleanly last got new leaders."""
         self._departed: dict[int, Node] = {}

@@ -1,4 +1,4 @@
-"""Lets a writer continue with fewer replicas beside a failed or slow bookie (`EnsembleKeeper.skipped`).
+"""Lets a writer continue with fewer replicas beside a failed or slow bookie (`EnsembleKeeper`).
 
 Entries still need their full ack quorum, so fencing and recovery are unaffected. This module ends the degraded state
 and has the missing replicas repaired:
@@ -11,9 +11,9 @@ and has the missing replicas repaired:
 - A mark that cannot be stored fails no append, except the first of a ledger that was created degraded.
 - The mark of a ledger that ends without entries is withdrawn.
 
-A bookie that the client has found slow (`slow_bookies`) still works, so the writer keeps using it until the ledger is
-marked, and uses it again if the mark cannot be renewed. It is replaced only by a spare that has just responded, and
-only just after the metadata store has (spec client §6.6).
+A bookie that the client has found slow (`slow_bookies`) still works. It is optional only while the ledger's mark can be
+stored and renewed. It is replaced only by a spare that has just responded, and only just after the metadata store has
+(spec client §6.6).
 """
 
 from __future__ import annotations
@@ -42,9 +42,6 @@ MARK_SECONDS = 5.0
 RELAPSE_SECONDS = 15.0
 RELAPSE_BACKOFF = Backoff(first=0.5, longest=30.0)
 """The backoff policy for writing to a flapping bookie again: one that failed within `RELAPSE_SECONDS` of recovering."""
-
-CALM_SECONDS = 5.0
-"""A slow bookie stays in use for this long after another bookie or the metadata store has failed."""
 
 
 async def mark_underreplicated(context: ClientContext, ledger_id: int, bookies: Iterable[BookieId]) -> bool:
@@ -79,7 +76,7 @@ class DegradedWrites:
         self._mark_due = 0.0
         self._seen_head = keeper.window.head
         self._seen_late = 0
-        self._seen_slow: list[BookieId] = []  # they can be recalled between two polls
+        self._seen_optional: list[BookieId] = []  # at the last poll, and since
         self._rejoined: dict[BookieId, tuple[float, int]] = {}  # when, and after how many relapses
         self._not_before: dict[BookieId, float] = {}
         self.marked = False
@@ -127,19 +124,18 @@ class DegradedWrites:
         while True:
             for index, bookie in enumerate(keeper.ensemble):
                 if bookie in self._context.slow_bookies:
-                    await self._skip_slow(index, bookie)
+                    await self._make_optional(index, bookie)
                     await self._replace_slow(index, bookie)
             await asyncio.sleep(POLL_SECONDS)
-            self._follow_probation()
+            self._keep_optional(mask_of(index for index, each in enumerate(keeper.ensemble) if self._is_slow(each)))
             for index, bookie in list(keeper.skipped.items()):
-                if not (keeper.slow >> index & 1 and self._is_slow(bookie)):
-                    await self._reconsider(index, bookie)
+                await self._reconsider(index, bookie)
             await self._probe_barred()
             self._note_missed()
             if self._context.runtime.now() >= self._mark_due:
                 await self._mark()
                 self._note_missed()
-            if self._stopped or not (keeper.skipped or self._unmarked):
+            if self._stopped or not (keeper.skipped or keeper.optional or self._unmarked):
                 return
 
     @property
@@ -157,23 +153,30 @@ class DegradedWrites:
         return bookie in self._context.slow_bookies and bookie in self._placement.writable
 
     def _may_leave(self, index: int, bookie: BookieId) -> bool:
-        """Whether the writer may stop using a slow member now. Check again after every await."""
+        """Whether the writer may stop waiting for a slow member now. Check again after every await."""
         adds, context = self._adds, self._context
         if adds is None or adds.sender.closed or self._keeper.ensemble[index] != bookie:
             return False
         self._keeper.changes_disabled = context.ensemble_change_disabled
-        return self._is_slow(bookie) and context.runtime.now() >= adds.troubled_at + CALM_SECONDS
+        return self._is_slow(bookie)
 
-    async def _skip_slow(self, index: int, bookie: BookieId) -> None:
-        def may_skip() -> bool:
-            return self._may_leave(index, bookie) and self._keeper.can_skip_slow(index)
+    async def _make_optional(self, index: int, bookie: BookieId) -> None:
+        def is_allowed() -> bool:
+            return self._may_leave(index, bookie) and self._keeper.can_make_optional(index)
 
-        if may_skip() and await self._mark_slow(bookie) and may_skip():
+        if is_allowed() and await self._mark_slow(bookie) and is_allowed():
             assert self._adds is not None
-            log.info("ledger %d: skipping the slow bookie %s", self._metadata.ledger_id, bookie)
-            self._keeper.skip_slow(index)
+            log.info("ledger %d: no longer waiting for the slow bookie %s", self._metadata.ledger_id, bookie)
+            self._seen_optional.append(bookie)
+            self._keeper.set_optional(self._keeper.optional | 1 << index)
             self._adds.carry_out(None)
             self._adds.on_progress()
+
+    def _keep_optional(self, mask: int) -> None:
+        """Wait for the optional bookies again, except those at these indexes."""
+        if self._keeper.optional & ~mask and self._adds is not None:
+            self._keeper.set_optional(self._keeper.optional & mask)
+            self._adds.carry_out(None)
 
     async def _replace_slow(self, index: int, bookie: BookieId) -> None:
         keeper, ensemble = self._keeper, self._keeper.ensemble
@@ -198,22 +201,14 @@ class DegradedWrites:
 
     async def _mark_slow(self, bookie: BookieId) -> bool:
         """Mark the ledger now, and once more later for the entries until then. Returns whether the mark is stored."""
-        assert self._adds is not None
         if not await mark_underreplicated(self._context, self._metadata.ledger_id, [bookie]):
-            self._adds.recall_slow()
+            self._keep_optional(0)
             return False
         if not self._unmarked:
             self._mark_due = self._context.runtime.now() + MARK_SECONDS
         self.marked = True
         self._unmarked.add(bookie)
         return True
-
-    def _follow_probation(self) -> None:
-        keeper, slow = self._keeper, self._context.slow_bookies
-        tried = (index for index, bookie in keeper.skipped.items() if self._is_slow(bookie) and slow[bookie])
-        if (probation := keeper.slow & mask_of(tried)) != keeper.probation and self._adds is not None:
-            keeper.probation = probation
-            self._adds.carry_out(None)
 
     # --- failed bookies ---
 
@@ -230,8 +225,6 @@ class DegradedWrites:
             self._unmarked.add(bookie)
             self._mark_due = 0.0
             self._adds.carry_out(keeper.rejoin(index))
-        elif keeper.slow >> index & 1 and bookie in self._placement.writable:
-            self._adds.recall_slow()  # it has not failed yet, so it justifies no change that could stop the writer
         elif index not in keeper.delayed and self._has_spare(index):
             self._unmarked.add(bookie)
             keeper.replace_at_next_push(index)
@@ -264,8 +257,8 @@ class DegradedWrites:
         keeper = self._keeper
         if keeper.window.head != self._seen_head:
             self._seen_head = keeper.window.head
-            self._unmarked.update(keeper.skipped.values(), self._seen_slow)
-        self._seen_slow = [bookie for index, bookie in keeper.skipped.items() if keeper.slow >> index & 1]
+            self._unmarked.update(keeper.skipped.values(), self._seen_optional)
+        self._seen_optional = [bookie for index, bookie in enumerate(keeper.ensemble) if keeper.optional >> index & 1]
         if keeper.late_failures != self._seen_late:
             # With a spare, a mark would move the ledger at once, regardless of lostBookieRecoveryDelay.
             self._seen_late = keeper.late_failures
@@ -283,8 +276,8 @@ class DegradedWrites:
         finally:
             if not stored:
                 self._unmarked |= bookies
-        if not stored and self._adds is not None:
-            self._adds.recall_slow()
+        if not stored:
+            self._keep_optional(0)
 
 
 async def _responds(context: ClientContext, placement: Placement, bookie: BookieId) -> bool:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -41,6 +40,7 @@ from ..context import ClientContext
 from ..wire.add_channel import AddChannel, RoutedConnection
 from .deadlines import AddDeadlines
 from .lac_notices import LacNotices
+from .optional_copies import OptionalCopies
 from .pacing import ChangePacing
 from .sender import AddSender
 from .waiters import Confirmations, Flushes, fail
@@ -93,7 +93,7 @@ class AddPipeline:
 
     __slots__ = (
         "__weakref__", "_causes", "_context", "_deadlines", "_distribution", "_ledger_id", "_notices", "_owner",
-        "_version", "end", "keeper", "on_capacity", "pacing", "placement", "sender", "stopped", "troubled_at", "window",
+        "_version", "end", "keeper", "on_capacity", "pacing", "placement", "sender", "stopped", "window",
     )  # fmt: skip
 
     def __init__(
@@ -119,8 +119,6 @@ class AddPipeline:
         self.on_capacity: Callable[[], None] | None = None
         """Called when adds make progress, so that appends blocked by the limits on pending adds can try again."""
         self.pacing = ChangePacing(quorum_timeout)
-        self.troubled_at = -math.inf
-        """When a bookie in use last failed, or an entry waited for its ack quorum although a slow one was skipped."""
         self._causes: dict[BookieId, BKError | int] = {}  # the latest failure of each bookie
         self._context = context
         self.placement = context.placement
@@ -141,6 +139,9 @@ class AddPipeline:
     def open_channel(self, bookie: BookieId) -> AddChannel:
         """Open a channel that sends this writer's adds to one bookie, and passes the responses to the writer."""
         return self._context.bookies.open_add_channel(bookie, self._ledger_id, self.sender, version=self._version)
+
+    def optional_copies(self) -> OptionalCopies:
+        return OptionalCopies(self._context, self.window)
 
     def before_push(self) -> None:
         """Start any ensemble change that was put off until the next entry is sent. If the writer has stopped, raises
@@ -164,7 +165,6 @@ class AddPipeline:
     def on_refusals(self, bookie: BookieId, failed: list[tuple[int, int]]) -> None:
         """Handle adds that a bookie refused, given as pairs of entry id and result code."""
         self._causes[bookie] = failed[-1][1]
-        self._before_failure(bookie)
         self.keeper.changes_disabled = self._context.ensemble_change_disabled
         self.carry_out(self.keeper.on_failures(bookie, failed))
 
@@ -176,22 +176,10 @@ class AddPipeline:
         try:
             self.keeper.changes_disabled = self._context.ensemble_change_disabled
             closed = isinstance(error, ClientClosedError)
-            if not closed:
-                self._before_failure(bookie)
             self.carry_out(GiveUp(error.code) if closed else self.keeper.on_channel_lost(bookie, error.code))
         except Exception as unexpected:
             self.on_unexpected(unexpected)
         self.on_progress()
-
-    def _before_failure(self, bookie: BookieId) -> None:
-        if self.keeper.index_of(bookie) not in self.keeper.skipped:
-            self.recall_slow()
-
-    def recall_slow(self) -> None:
-        """Write to the skipped slow bookies again, so that a failure is handled as if they had never been skipped."""
-        self.troubled_at = self._context.runtime.now()
-        if self.keeper.slow and self.stopped is None:
-            self.carry_out(self.keeper.recall())
 
     def on_watched(self, connection: RoutedConnection, master_key: bytes) -> None:
         """Send each new LAC at once to a bookie at which a reader waits."""
@@ -292,8 +280,6 @@ class AddPipeline:
         if not self.window.any_before(self._deadlines.clock.tick - 1):
             self._deadlines.in_time()
             return
-        if self.keeper.slow and self.window.overdue(self._deadlines.clock.tick - 2) is not None:
-            self.recall_slow()
         overtaken = self._deadlines.overtaken_before(self.window.acked_times)
         if overtaken is not None:
             self.keeper.changes_disabled = self._context.ensemble_change_disabled

@@ -20,6 +20,7 @@ from ...quorum.window import Waiter, mask_of
 from ...runtime.awake import SharedClock
 from ...types import BookieId
 from ..wire.add_channel import AddChannel, AddRoute, RoutedConnection
+from .optional_copies import OptionalCopies
 from .waiters import Flushes
 
 
@@ -27,6 +28,7 @@ class Supervisor(Protocol):
     """What an `AddSender` needs from its `AddPipeline`: channels to bookies, and handlers for failures and progress."""
 
     def open_channel(self, bookie: BookieId) -> AddChannel: ...
+    def optional_copies(self) -> OptionalCopies: ...
     def before_push(self) -> None: ...
     def on_refusals(self, bookie: BookieId, failed: list[tuple[int, int]]) -> None: ...
     def on_channel_lost(self, bookie: BookieId, error: BKError) -> None: ...
@@ -41,8 +43,8 @@ class AddSender:
     `AddSink` callback interface."""
 
     __slots__ = (
-        "_change_due", "_channels", "_clock", "_encoder", "_excluded", "_index_of", "_keeper", "_ledger_id",
-        "_probation", "_supervisor", "_window", "abandoned", "closed", "fixed_lac", "flushes", "on_confirmed",
+        "_change_due", "_channels", "_clock", "_copies", "_encoder", "_excluded", "_index_of", "_keeper", "_ledger_id",
+        "_optional", "_supervisor", "_window", "abandoned", "closed", "fixed_lac", "flushes", "on_confirmed",
         "on_lac", "waiting",
     )  # fmt: skip
 
@@ -65,8 +67,9 @@ class AddSender:
         self.fixed_lac: int | None = None
         """Overrides the LAC sent with every entry. Ledger recovery sets it to the LAC that it found when fencing."""
         self._channels: list[AddChannel] = []  # by ensemble index
-        self._excluded = 0  # mask of the indexes that are being replaced or skipped
-        self._probation = 0  # mask of the skipped indexes that get entries while their connection has room
+        self._excluded = 0  # mask of the indexes that are being replaced, skipped or optional
+        self._optional = 0  # mask of those that get their entries through `_copies`
+        self._copies: OptionalCopies | None = None
         self._ledger_id = ledger_id
         self._encoder = encoder
         self._clock = clock
@@ -88,17 +91,14 @@ class AddSender:
         window.now = float(self._clock.tick)
         window.push(entry_id, len(payload), frame, waiter)
         targets = window.write_mask(entry_id) & ~self._excluded
-        if self._probation:
-            targets |= window.write_mask(entry_id) & self._probation & self._with_room()
         for channel in self._channels:
             if targets & 1:
                 channel.send(frame)
             targets >>= 1
         assert not targets, "every index has a channel"
+        if self._copies is not None:
+            self._copies.offer(entry_id, window.write_mask(entry_id))
         return entry_id
-
-    def _with_room(self) -> int:
-        return mask_of([index for index, channel in enumerate(self._channels) if channel.writable])
 
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
         """Process a bookie's responses to adds, unless the bookie has left the ensemble.
@@ -134,6 +134,8 @@ class AddSender:
         self._supervisor.on_channel_lost(bookie, error)
 
     def on_writable(self, bookie: BookieId) -> None:  # noqa: ARG002
+        if self._copies is not None:
+            self._copies.send()
         self._supervisor.on_progress()
 
     def on_watched(self, connection: RoutedConnection) -> None:
@@ -141,22 +143,29 @@ class AddSender:
             self._supervisor.on_watched(connection, self._encoder.master_key)
 
     def writable(self) -> bool:
-        """Whether the send buffer of every bookie connection in use is below its high-water mark."""
-        return all(self._excluded >> index & 1 or channel.writable for index, channel in enumerate(self._channels))
+        """Whether the send buffers are below their high-water mark, except for optional ones that no quorum needs."""
+        full = mask_of([index for index, channel in enumerate(self._channels) if not channel.writable])
+        if full & ~self._excluded:
+            return False
+        return self._copies is None or not full & self._optional or self._copies.is_dispensable(full)
 
     def follow_keeper(self) -> None:
         """Reload from the `EnsembleKeeper` which bookies have failed and must get no entries. Call after any change."""
         keeper = self._keeper
         self._change_due = bool(keeper.delayed)
         self._index_of = keeper.index_of
-        self._excluded = mask_of(keeper.held) | mask_of(keeper.skipped)
-        self._probation = keeper.probation & ~mask_of(keeper.held)
+        failed = mask_of(keeper.held) | mask_of(keeper.skipped)
+        self._optional = keeper.optional & ~failed
+        self._excluded = failed | self._optional
+        if self._optional or self._copies is not None:
+            copies = self._copies or self._supervisor.optional_copies()
+            copies.follow(self._channels, self._optional, failed)
+            self._copies = copies if self._optional else None
 
     def open_channels(self) -> None:
         """Open a channel for this writer's adds to each new bookie of the ensemble, and close those to former
         members."""
         assert not self.closed
-        self.follow_keeper()
         unused = {channel.bookie: channel for channel in self._channels}
         self._channels = [
             unused.pop(bookie) if bookie in unused else self._supervisor.open_channel(bookie)
@@ -166,6 +175,7 @@ class AddSender:
             channel.set_ensemble(self._keeper.ensemble)
         for channel in unused.values():
             channel.close()
+        self.follow_keeper()
 
     def watch_routes(self, on_route: Callable[[AddRoute], None]) -> None:
         """Report each new route to a bookie of the current ensemble."""
@@ -177,13 +187,19 @@ class AddSender:
         reached their ack quorum during the ensemble change."""
         self.open_channels()
         for index in indexes:
-            for entry_id in self._window.resend(index):
+            entry_ids = self._window.resend(index)
+            if self._copies is not None and self._optional >> index & 1:
+                self._copies.restart(index, entry_ids)
+                continue
+            for entry_id in entry_ids:
                 self._channels[index].send(self._window.frame(entry_id))
         self._confirm()
 
     def close(self) -> None:
         """Stop sending this writer's adds to its bookies. Pending entries that are still queued are not sent."""
         self.closed = True
+        if self._copies is not None:
+            self._copies.close()
         pending = self._window.pending
         for channel in self._channels:
             for entry_id in pending:

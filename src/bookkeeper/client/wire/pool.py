@@ -125,7 +125,7 @@ class ConnectionPool:
             return V2
         if isinstance(message, ReadRequest) and self._protocol != "v3":
             plain = not message.flags & (Flags.DO_FENCING | Flags.ENTRY_PIGGYBACK) and message.previous_lac is None
-            return V2 if plain else V3
+            return V2 if plain and not message.master_key else V3
         if isinstance(message, ForceLedgerRequest) and self._protocol == "v2":
             raise IllegalOpError("force does not exist in protocol v2", ledger_id=message.ledger_id)
         return V3

@@ -44,6 +44,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     ledgers.small_groups,
     bookies.lost_bookies,
     bookies.no_cookie,
+    bookies.demoted_machine,
     bookies.lagging_bookies,
     bookies.slow_bookies,
     disks.disk_failed,

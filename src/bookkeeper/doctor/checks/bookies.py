@@ -112,9 +112,21 @@ def lagging_bookies(snapshot: Snapshot) -> Finding | None:
     return Finding(
         "lagging-bookies",
         Severity.WARNING,
-        f"too slow for their writers: {found}. Writers replace or skip them where they can, so copies are missing",
+        f"too slow for their writers: {found}. Writers do without them where they can, so copies are missing",
         "check their network links and journal disks, and stop no other bookie meanwhile. They rejoin and are repaired "
         "once they keep up (docs/recover/slow-bookie.md)",
+    )
+
+
+def demoted_machine(snapshot: Snapshot) -> Finding | None:
+    if snapshot.demoted is None:
+        return None
+    return Finding(
+        "demoted-machine",
+        Severity.WARNING,
+        f"most other machines find {snapshot.demoted} slow, so it leads no partition or group, and repairs nothing",
+        "check its network link and journal disk, and stop no other machine meanwhile. It returns by itself once it "
+        "keeps up (docs/recover/slow-bookie.md)",
     )
 
 

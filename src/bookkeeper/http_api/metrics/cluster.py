@@ -16,6 +16,7 @@ from ...errors import BookKeeperError
 from ...metadata.api import MetadataDriver, Mode
 from ...metadata.backup_status import read_backup_summary
 from ...metadata.bookie_records import BookieRecords
+from ...metadata.observations import Observations, demoted_in
 from ...metadata.orphan_counts import OrphanCounts, read_counts
 from ...metadata.rebalance_status import read_status
 from ...metadata.space import HasQuota
@@ -65,6 +66,7 @@ class ClusterGauges:
             snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value - snapshot.read_only
             snapshot.cookies = (await driver.discovery.list_all()).value
             snapshot.lagging = await BookieRecords(driver).slow(snapshot.available, self._runtime.wall_ms())
+            snapshot.demoted = demoted_in(await Observations(driver).read())
             snapshot.repair_enabled = await driver.underreplication.is_enabled()
             snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
             snapshot.backups = await read_backup_summary(driver, self._runtime.wall_ms())
@@ -85,6 +87,8 @@ class ClusterGauges:
             out.gauge("cluster_bookies", len(ids), {"state": state})
         for bookie in sorted(snapshot.available):
             out.gauge("cluster_bookie_lagging", bookie in snapshot.lagging, {"slow_bookie": bookie})
+        if snapshot.demoted is not None:
+            out.gauge("cluster_machine_demoted", 1, {"slow_machine": snapshot.demoted})
         out.gauge("cluster_repair_enabled", snapshot.repair_enabled)
         out.gauge("cluster_underreplicated_ledgers", snapshot.marked.count)
         out.gauge("cluster_rebalance_running", snapshot.rebalancing)

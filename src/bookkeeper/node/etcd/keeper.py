@@ -16,7 +16,7 @@ from ...metadata.format_level import FORMAT_LEVEL
 from ...runtime import Runtime
 from ..addresses import merged
 from .member import LocalMember
-from .membership import VOTERS, Change, Observation, Planner, may_start_empty
+from .membership import VOTERS, Action, Change, Observation, Planner, may_start_empty
 from .program import OLDEST
 from .registry import ACTIVE, ADDRESS, ADDRESSES, PRESENCE, PRESENT, RETIRED, STATES, TURN, Presence, Registry, View
 
@@ -31,6 +31,8 @@ LEASE_SECONDS = 20
 
 SURVEY_SECONDS = 60.0
 """The interval of checks for a new etcd program, and for a recovery on a machine that is absent."""
+
+_DEMOTED = "this machine is demoted"
 
 
 class Keeper:
@@ -57,6 +59,8 @@ class Keeper:
         self.instance: str | None = None
         self.is_admitted = False
         """Whether the node has accepted its disks. Until then, it neither joins nor disowns a member."""
+        self.is_demoted = False
+        """Whether the other machines find this one slow, so that its member should not lead."""
         self.is_ready: Callable[[], bool] = lambda: False
         self.on_round: Callable[[], None] = lambda: None
         member.on_exit = self.hurry
@@ -120,6 +124,9 @@ class Keeper:
             if self.is_admitted:
                 await self._report(view)
         if self.status is not None and self.status.leader == member.id:
+            async with self.attempt("cannot give up the leadership of etcd"):
+                if self.is_demoted and await self._hand_over(view):
+                    return
             self._planner = planner or Planner(self._replace_seconds)
             async with self.attempt("cannot change etcd's members yet"):
                 await self._lead(self._planner, view)
@@ -210,6 +217,15 @@ class Keeper:
             lease = self._lease if is_live else await self._grant()
             await self.registry.put(view.source, PRESENT + self.host, PRESENCE.encode(presence), lease)
             self._lease = lease
+
+    async def _hand_over(self, view: View) -> bool:
+        """Move the leadership to another voter that is up to date. Return False if there is none."""
+        current = await self.registry.current(view)
+        heirs = [each for each in view.voters if each.id in current and each.host not in {self.host, *view.leaving}]
+        if heirs:
+            await self.registry.apply(self.host, change := Change(Action.LEAD, heirs[0].host, heirs[0].id, _DEMOTED))
+            log.info("etcd: %s", change)
+        return bool(heirs)
 
     async def _lead(self, planner: Planner, view: View) -> None:
         is_settled = len(view.members) == len(view.voters) == VOTERS and view.willing <= {m.host for m in view.voters}
