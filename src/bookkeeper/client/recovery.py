@@ -2,6 +2,9 @@
 
 Recovered entries are written back with RECOVERY_ADD through an `AddPipeline`, so ack quorums and ensemble changes work
 as for ordinary adds. Ensemble changes stay in memory until the ledger is closed.
+
+Only the last entries are written back, so a bookie that lagged behind the writer keeps a gap. The ledger is therefore
+marked unless each running member has shown, in its response to the fence, that it has all entries before those.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from ..protocol.checked_entries import split_entries
 from ..protocol.digest import Digest
 from ..protocol.messages import BatchReadRequest, BatchReadResponse, Flags, ReadRequest, ReadResponse, Response
 from ..protocol.stripe import MAX_PERIOD, Stripe
+from ..quorum.coverage import is_negative
 from ..quorum.distribution import Distribution
 from ..quorum.ensemble import AskForChange, GiveUp, replace_failed
 from ..quorum.recovery import (
@@ -61,6 +65,9 @@ MAX_READ_WINDOW = 16_384
 MIN_RUN = 4
 """Fewer entries are read singly."""
 
+MIN_GRACE_SECONDS, MAX_GRACE_SECONDS = 0.05, 0.5
+"""Recovery waits for the last member's responses as long as it has taken so far, within these limits."""
+
 _FENCING = int(Flags.HIGH_PRIORITY | Flags.DO_FENCING)
 
 
@@ -87,13 +94,14 @@ async def recover_ledger(
         await context.placement.load_groups(begun.value.custom_metadata)
         await context.placement.machines.locate(begun.value.last_ensemble[1])  # placement knows only those with cookies
         attempt = _Attempt(context, begun.value, digest, master_key)
+        attempt.is_repeated = metadata.value.state is LedgerState.IN_RECOVERY
         close = await attempt.run()
         if not close.length_known:
             log.warning(LENGTH_UNKNOWN, ledger_id, close.last_entry_id, close.length)
         if context.runtime.buggify("recovery hesitates", 0.2):
             await asyncio.sleep(0.1)
-        if attempt.skipped:
-            await mark_underreplicated(context, ledger_id, attempt.skipped)
+        if attempt.lacking:
+            await mark_underreplicated(context, ledger_id, attempt.lacking)
         recovered = attempt.recovery.recovered
 
         def closed(record: LedgerMetadata) -> LedgerMetadata:
@@ -111,6 +119,11 @@ async def recover_ledger(
         raise UnexpectedError("the ledger was opened again while it was being recovered", ledger_id=ledger_id)
     log.info("ledger %d recovered: last entry %d", ledger_id, ended.value.last_entry_id)
     return ended
+
+
+def _entry_id(response: Response | None) -> int:
+    assert isinstance(response, ReadResponse)
+    return int.from_bytes((response.entry or b"")[8:16], signed=True)
 
 
 class _Attempt:
@@ -131,8 +144,13 @@ class _Attempt:
         self._timers: dict[int, SpeculationTimer] = {}  # by entry id
         self._run_timers: dict[SpeculationTimer, None] = {}
         self._adds: AddPipeline | None = None  # created for the first write-back
-        self.skipped: set[BookieId] = set()
-        """Bookies that failed to store recovered entries and could not be replaced."""
+        self.lacking: set[BookieId] = set()
+        """The bookies that may lack entries of the ledger, and were not replaced."""
+        self._last_entries: dict[BookieId, int | None] = {}  # from the responses to the fence; None after an error
+        self.is_repeated = False
+        """Whether an earlier attempt may have written entries back."""
+        self._doubtful: dict[BookieId, bool] = {}  # whose last entry may be a write-back; whether it is being read
+        self._responded = asyncio.Event()
         self.recovery = LedgerRecovery(
             self._distribution,
             metadata.ensembles,
@@ -148,15 +166,69 @@ class _Attempt:
 
     async def run(self) -> Close:
         """Fence the ledger and rewrite its last entries. Returns its last entry id and length. Raises `BKError`."""
+        started = self._context.runtime.now()
         self._do(self.recovery.start_fencing())
         try:
-            return await self._result
+            close = await self._result
+            grace = min(max(self._context.runtime.now() - started, MIN_GRACE_SECONDS), MAX_GRACE_SECONDS)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(grace):
+                    while None in self._completeness(close.last_entry_id).values():
+                        self._responded.clear()
+                        await self._responded.wait()
+            self.lacking.update(each for each, found in self._completeness(close.last_entry_id).items() if not found)
+            return close
         finally:
             self.recovery.phase = Phase.DONE  # ignore late responses
             for timer in (*self._timers.values(), *self._run_timers):
                 timer.cancel()
             if self._adds is not None:
                 self._adds.stop(LedgerClosedError.code)
+
+    def _completeness(self, last_entry_id: int) -> dict[BookieId, bool | None]:
+        """Return whether each running member has its entries, or None while its response is awaited.
+
+        A bookie that is down checks its own ledgers when it returns, and the auditor sees to it otherwise.
+        """
+        placement, adds = self._context.placement, self._adds
+        found: dict[BookieId, bool | None] = {}
+        for index, bookie in enumerate(self._bookies):
+            if bookie not in placement.writable and bookie not in placement.read_only:
+                continue
+            own, before = self._last_entries.get(bookie), self._last_of(bookie, self.recovery.start)
+            if bookie in self._doubtful and own is not None and own > self.recovery.start and before >= 0:
+                found[bookie] = None
+                self._resolve_doubt(bookie, before)
+            elif (whole := self._last_of(bookie, last_entry_id)) < 0 or (own is not None and own >= whole):
+                found[bookie] = True
+            elif before >= 0 and (own is None or own < before):
+                found[bookie] = False if bookie in self._last_entries else None
+            elif adds is None or adds.keeper.ensemble[index] != bookie:
+                continue
+            elif index in adds.keeper.skipped or index in adds.keeper.delayed:
+                found[bookie] = False
+            else:
+                found[bookie] = None if adds.window.unanswered(index) else True
+        return found
+
+    def _resolve_doubt(self, bookie: BookieId, entry_id: int) -> None:
+        def take(code: int, _: Response | None) -> None:
+            del self._doubtful[bookie]
+            if code != OK:
+                self._last_entries[bookie] = None
+            self._responded.set()
+
+        if not self._doubtful[bookie]:
+            self._doubtful[bookie] = True
+            send(self._context, bookie, ReadRequest(self._ledger_id, entry_id), take)
+
+    def _last_of(self, bookie: BookieId, last_entry_id: int) -> int:
+        """Return the last entry that a bookie should have among one round of the ensemble up to this entry, or -1."""
+        for entry_id in range(last_entry_id, max(last_entry_id - len(self._bookies), -1), -1):
+            ensemble = self._metadata.ensemble_at(entry_id)
+            if any(ensemble[index] == bookie for index in self._distribution.write_set(entry_id)):
+                return entry_id
+        return -1
 
     def _handler(self, take: Callable[[int, Response | None], Sequence[Action]]) -> OnReply:
         """Build a reply callback. `take` feeds the reply to the recovery state machine, and the callback executes the
@@ -207,9 +279,14 @@ class _Attempt:
 
         def take(code: int, response: Response | None) -> Sequence[Action]:
             lac, length = -1, 0
+            self._last_entries[action.bookie] = -1 if is_negative(code) else None
+            self._responded.set()
             if code == OK:
                 try:
                     lac, length, _ = self._verified(None, response)
+                    self._last_entries[action.bookie] = _entry_id(response)
+                    if self.is_repeated or self._adds is not None:
+                        self._doubtful[action.bookie] = False
                 except DigestMismatchError as error:
                     log.warning("bookie %s fenced, but its last entry is damaged: %s", action.bookie, error)
             return self.recovery.on_fence_answer(action.index, code, lac, length)
@@ -322,6 +399,7 @@ class _Attempt:
         )
         adds.sender.fixed_lac = fenced_lac
         adds.sender.on_confirmed = self._on_confirmed
+        adds.sender.waiting, adds.on_capacity = 1, self._responded.set  # report every response
         return adds
 
     def _on_confirmed(self, entries: range) -> None:
@@ -357,12 +435,12 @@ class _Attempt:
         self._do(self.recovery.on_write_back_failed(code))
 
     def _copies_missed(self) -> None:
-        """Add the failed bookies that were not replaced to `skipped`, so that the ledger is marked under-replicated."""
+        """Add the failed bookies that were not replaced to `lacking`, so that the ledger is marked under-replicated."""
         assert self._adds is not None
         keeper = self._adds.keeper
-        self.skipped.update(keeper.skipped.values())
+        self.lacking.update(keeper.skipped.values())
         if all(bookie in keeper.ensemble for bookie in self._context.placement.writable):
-            self.skipped.update(keeper.delayed.values())
+            self.lacking.update(keeper.delayed.values())
 
     def _rest(self) -> bool:
         """Decline to release the idle add pipeline, because a recovery is never idle for long. Always returns False."""
