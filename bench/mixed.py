@@ -1,6 +1,6 @@
 """Three secure nodes under all kinds of load at once, with latency, memory and descriptors by the minute. Needs root.
 
-The nodes have default settings, and a round trip takes 2 ms. In the fourth sixth of the run, the link to one bookie is
+The nodes have default settings, and a round trip takes 2 ms. In the fourth sixth of the run, one machine's link is
 too narrow. The applications check their records, and all logs stay in the folder `mixed`.
 """
 
@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 from . import meter
 from .nodes import SecureNodes
-from .programs.delayed_links import limit_port, set_round_trip
+from .programs.delayed_links import limit_machine, set_round_trip
 from .programs.mixed_client import NAMES
 from .results import Figures
 from .run import Run
@@ -120,7 +120,7 @@ def _record_latency(run: Run, samples: Samples, intervals: int, slow: range, sec
         for number in by_interval.keys() & range(intervals):
             for figure, value in _percentiles(by_interval[number]).items():
                 table[figure, number][f"{operation} {figure}"] = value
-        for phase, numbers in {"healthy": {*range(intervals)} - {*slow}, "slow bookie": slow}.items():
+        for phase, numbers in {"healthy": {*range(intervals)} - {*slow}, "slow machine": slow}.items():
             if durations := [duration for number in numbers for duration in by_interval[number]]:
                 run.record(f"{operation}, {phase}", {"count": len(durations), **_percentiles(durations)})
         if found := [f"{longest:.1f} s at {start:.0f} s" for start, longest in stalls(each) if start >= 0]:
@@ -153,9 +153,9 @@ def mixed(run: Run) -> None:
     intervals, began = max(6, round(run.options.minutes)), time.time()
     seconds, slow = 60 * run.options.minutes / intervals, range(intervals // 2, intervals * 2 // 3)
     clock, span = time.strftime("%H:%M:%S"), f"{slow.start * seconds:.0f} s to {slow.stop * seconds:.0f} s"
-    run.results.notes.append(f"The measurement began at {clock}. The third bookie was slow from {span}.")
+    run.results.notes.append(f"The measurement began at {clock}. The third machine was slow from {span}.")
     for number in range(intervals):
-        limit_port(root / "delay", nodes.machines[-1].bookie_port if number in slow else 0, SLOW_BYTES_PER_SECOND)
+        limit_machine(root / "delay", len(nodes.machines) if number in slow else 0, SLOW_BYTES_PER_SECOND)
         time.sleep(max(0.0, began + (number + 1) * seconds - time.time()))
         applications.check()
         _record_processes(run, (number + 1) * seconds / 60, pids)

@@ -22,6 +22,7 @@ jobs:
           - --workload combined --transacting
           - --workload broker
           - --workload sinks
+          - --workload speeds
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

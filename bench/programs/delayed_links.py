@@ -31,11 +31,11 @@ def set_round_trip(control: Path, ms: float) -> None:
         file.truncate(_DELAY.size + _LIMIT.size)
 
 
-def limit_port(control: Path, port: int, bytes_per_second: int) -> None:
-    """Send the packets for one TCP port through a narrow link, which drops what overflows its queue. 0 ends that."""
+def limit_machine(control: Path, number: int, bytes_per_second: int) -> None:
+    """Give one machine a narrow link in each direction, which drops what overflows its queue. 0 ends that."""
     with control.open("r+b") as file:
         file.seek(_DELAY.size)
-        file.write(_LIMIT.pack(port, bytes_per_second))
+        file.write(_LIMIT.pack(number, bytes_per_second))
 
 
 def open_device(pid: str) -> int:
@@ -48,7 +48,7 @@ def open_device(pid: str) -> int:
 
 
 def main(control: str, *pids: str) -> None:
-    settings, busy_until = mmap.mmap(os.open(control, os.O_RDWR), 0), 0.0
+    settings, busy_until = mmap.mmap(os.open(control, os.O_RDWR), 0), [0.0, 0.0]
     devices = [*map(open_device, pids)]
     packets: list[tuple[float, bytes]] = []
     os.nice(-10)  # a network does not wait for a CPU
@@ -57,11 +57,11 @@ def main(control: str, *pids: str) -> None:
         for device in select.select(devices, [], [], max(packets[0][0] - time.monotonic(), 0) if packets else None)[0]:
             packet = os.read(device, 1 << 16)
             if packet[0] >> 4 == 4 and 1 <= packet[19] <= len(devices):
-                sent, (port, rate) = time.monotonic(), _LIMIT.unpack_from(settings, _DELAY.size)
-                if port and port == int.from_bytes(packet[22:24]):
-                    if busy_until > sent + _QUEUE_SECONDS:
+                sent, (machine, rate) = time.monotonic(), _LIMIT.unpack_from(settings, _DELAY.size)
+                if machine and machine in (packet[15], packet[19]):
+                    if busy_until[is_incoming := machine == packet[19]] > sent + _QUEUE_SECONDS:
                         continue
-                    sent = busy_until = max(sent, busy_until) + len(packet) / rate
+                    sent = busy_until[is_incoming] = max(sent, busy_until[is_incoming]) + len(packet) / rate
                 heappush(packets, (sent + _DELAY.unpack_from(settings)[0], packet))
         while packets and packets[0][0] <= time.monotonic():
             _, packet = heappop(packets)

@@ -4,6 +4,7 @@ A seed orders the faults and chooses their victims. WHOLE_PATH_SEED=7 sets the f
 """
 
 import asyncio
+import json
 import os
 import random
 import shutil
@@ -32,7 +33,7 @@ CLOCK_JUMPS = -3, 8 * 24, 400 * 24
 """Hours beyond the limit of a record's timestamp, the life of offsets, and the life of a certificate."""
 PROCESSES = b"\0broker\0", b"\0bookie\0", b"--initial-cluster"
 FREE_SHARES = 0, 0.02
-BOOKIE_PORT, SLOW_BYTES_PER_SECOND = 3181, 12_000
+SLOW_BYTES_PER_SECOND = 25_000
 
 
 class ClusterWithClocks(JoinedCluster):
@@ -71,7 +72,7 @@ class Faults:
         self._configured_at = time.time()
 
     def in_random_order(self):
-        unattended = self.lose_power, self.jump_a_clock, self.hang_a_process, self.slow_a_bookie
+        unattended = self.lose_power, self.jump_a_clock, self.hang_a_process, self.slow_a_machine
         return self._dice.sample([*unattended, self.fill_the_disks, self.replace_a_machine, self.destroy_the_store], 7)
 
     def _variant(self, variants):
@@ -97,14 +98,27 @@ class Faults:
         os.kill(hung := process_of(node.pid, word), signal.SIGSTOP)
         await until(lambda: process_of(node.pid, word) not in (None, hung), "the hung process to be replaced")
 
-    async def slow_a_bookie(self):
-        async def is_diagnosed():
-            self._pipeline.assert_running()
-            return '"lagging-bookies"' in (await self._cluster.command("doctor", "--json", check=False)).stdout
+    async def slow_a_machine(self):
+        """The victim leads etcd, and its whole link is narrow in both directions."""
 
-        bookie, network = (self._victim().address, BOOKIE_PORT), self._cluster.network
-        with network.narrowing(lambda packet: (packet.destination, packet.port) == bookie, SLOW_BYTES_PER_SECOND):
-            await until(is_diagnosed, "doctor to report the slow bookie", interval=10)
+        async def leader():
+            status = await self._cluster.shell("bookkeeper cluster status --json", check=False)
+            rows = [] if status.returncode else json.loads(status.stdout)
+            return next((row["host"] for row in rows if row["role"] == "leader"), None)
+
+        async def is_demoted():
+            self._pipeline.assert_running()
+            report = (await self._cluster.command("doctor", "--json", host=other, check=False)).stdout
+            return '"demoted-machine"' in report and await leader() not in (None, name)
+
+        name, network = await until(leader, "a leader"), self._cluster.network
+        (victim,) = (each for each in self._cluster.hosts if name in (each.name, each.address))
+        other = next(each for each in self._cluster.hosts if each is not victim)
+        with (
+            network.narrowing(lambda packet: packet.destination == victim.address, SLOW_BYTES_PER_SECOND),
+            network.narrowing(lambda packet: packet.source == victim.address, SLOW_BYTES_PER_SECOND),
+        ):
+            await until(is_demoted, "the slow machine to be demoted", interval=5)
             await self._pipeline.progress()
 
     async def fill_the_disks(self):
@@ -153,10 +167,18 @@ class Faults:
 
 async def test_the_tables_equal_the_database_after_a_power_cut(tmp_path):
     """The short form, for every run of CI."""
+    await after_one_fault(tmp_path, Faults.lose_power)
+
+
+async def test_the_tables_equal_the_database_after_a_slow_machine(tmp_path):
+    await after_one_fault(tmp_path, Faults.slow_a_machine)
+
+
+async def after_one_fault(tmp_path, fault):
     install("postgresql")
     async with three_hosts(tmp_path, kind=JoinedCluster) as cluster, running_pipeline(cluster, tmp_path, 0) as pipeline:
         await pipeline.progress()
-        await Faults(cluster, pipeline, 0).lose_power()
+        await fault(Faults(cluster, pipeline, 0))
         await cluster.ready()
         await cluster.store_ready()
         await pipeline.progress()

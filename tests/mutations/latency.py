@@ -1,8 +1,10 @@
 """Mutations of the push extension, and of the handling of slow bookies."""
 
 from bookkeeper.bookie.server.subscriptions import Subscriptions
+from bookkeeper.client.adds import degraded
 from bookkeeper.client.adds.degraded import DegradedWrites
 from bookkeeper.client.adds.lac_notices import LacNotices
+from bookkeeper.client.adds.optional_copies import OptionalCopies
 from bookkeeper.protocol.push import LacNotice
 
 from .registry import mutation, returning
@@ -39,4 +41,14 @@ def a_slow_bookie_is_skipped_without_a_mark(monkeypatch):
 
 @mutation(steady_runs("has held its writer", lambda run: not (run.fault_count or run.world.buggify or run.restores)))
 def a_writer_waits_for_a_slow_bookie(monkeypatch):
-    monkeypatch.setattr(DegradedWrites, "_skip_slow", returning(None))
+    monkeypatch.setattr(DegradedWrites, "_make_optional", returning(None))
+
+
+@mutation(Seeds("speeds", violation="given up without a mark", limit=20))
+def a_copy_is_dropped_without_a_mark(monkeypatch):
+    monkeypatch.setattr(degraded, "mark_underreplicated", returning(True))
+
+
+@mutation(Seeds("speeds", violation="their best quorum allows", limit=20))
+def a_writer_waits_for_every_full_connection(monkeypatch):
+    monkeypatch.setattr(OptionalCopies, "is_dispensable", lambda _self, _mask: False)

@@ -16,6 +16,7 @@ RUNS = {
     "restoring": (Options("combined", restoring=True, production=False), 3),
     "transacting": (Options("combined", transacting=True, production=False), 2),
     "broker": (Options("broker"), 3),
+    "speeds": (Options("speeds"), 2),
 }
 
 

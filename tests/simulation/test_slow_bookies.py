@@ -123,7 +123,7 @@ def test_a_writer_keeps_its_offered_rate(bookies, quorums, slow_down):
     play(scenario, bookies)
 
 
-@pytest.mark.parametrize(("ledgers", "share", "seconds"), [(40, 0.25, 15), (1, 0.03, 15), (1, 0.6, 20), (1, 0.8, 45)])
+@pytest.mark.parametrize(("ledgers", "share", "seconds"), [(40, 0.25, 15), (1, 0.03, 15), (1, 0.6, 20), (1, 0.8, 60)])
 def test_slowness_is_found_at_any_degree_and_with_many_writers(ledgers, share, seconds):
     async def scenario(s):
         load = await Load.start(s, ledgers=ledgers)
@@ -144,12 +144,12 @@ def test_a_slow_bookie_rejoins_only_when_it_keeps_up_and_is_then_repaired(delay_
         load = await skipping(s)
         slow = load.members[0]
         assert await marks(s) == {slow}
-        assert await load.keeps_pace(40)  # which includes failed probations
+        assert await load.keeps_pace(40)
         (finding,) = await findings(s, load.bk)
         assert f"{slow}:3181" in finding
         assert "copies are missing" in finding
         narrow(s, slow, math.inf)
-        await s.until(lambda: not load.writer._keeper.skipped)
+        await s.until(lambda: not load.writer._keeper.optional)
         assert await load.keeps_pace(11)
         assert verdicts(s) == [slow]
         assert has_latest(s, load, slow)
@@ -160,6 +160,34 @@ def test_a_slow_bookie_rejoins_only_when_it_keeps_up_and_is_then_repaired(delay_
         assert await bad_copies(s, load.bk, load.writer.id) == []
 
     play(scenario, delayEnsembleChange=delay_changes)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("seconds_apart", [0, 15, -15])
+def test_a_writer_keeps_the_pace_of_the_faster_of_two_slow_bookies(order, seconds_apart):
+    async def scenario(s):
+        load = await Load.start(s)
+        mild, _, worst = load.members[::order]
+        first, second = [(worst, 0.1), (mild, 0.6)][:: -1 if seconds_apart < 0 else 1]
+        narrow(s, *first)
+        await asyncio.sleep(abs(seconds_apart))
+        narrow(s, *second)
+        counts = [len(await load.latencies(4)) for _ in range(15)]
+        assert all(counts)
+        assert sum(counts[5:]) >= 0.9 * 0.6 * 40 * RATE
+
+    play(scenario)
+
+
+def test_a_writer_follows_slowness_that_moves():
+    async def scenario(s):
+        load = await skipping(s)
+        narrow(s, load.members[0], math.inf)
+        narrow(s, load.members[2], 0.1)
+        assert max(await load.latencies(60)) < 5
+        assert verdicts(s) == [load.members[0], load.members[2]]
+
+    play(scenario)
 
 
 def narrow_all(s):
@@ -249,7 +277,7 @@ def test_a_writer_that_cannot_renew_its_mark_stops_skipping():
     async def scenario(s):
         load = await skipping(s)
         s.cut("w", STORE)
-        await s.until(lambda: not load.writer._keeper.skipped, 10)
+        await s.until(lambda: not load.writer._keeper.optional, 10)
         assert await load.latencies(10)
         s.cut("w", STORE, False)
         await asyncio.sleep(15)

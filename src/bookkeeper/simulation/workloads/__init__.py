@@ -15,6 +15,7 @@ WORKLOADS = {
     "combined": "combined.workload:CombinedWorkload",
     "ledgers": "combined.workload:CombinedWorkload",
     "crashes": "crashes:CrashWorkload",
+    "speeds": "speeds:SpeedWorkload",
     "streams": "presets.publishing:PublishingWorkload",
     "writers": "presets.writers:WriterWorkload",
     "delivery": "presets.delivery:DeliveryWorkload",

@@ -42,6 +42,15 @@ class Tap(Protocol):
 
 
 @dataclass
+class Port:
+    """One direction of a machine's network interface, which all of its links share."""
+
+    bandwidth: float = math.inf
+    """Bytes per second."""
+    free_at: float = 0.0
+
+
+@dataclass
 class Link:
     """The network path from one machine to another, in one direction."""
 
@@ -56,17 +65,20 @@ class Link:
     free_at: float = 0.0
     refused: bool = False
     """New connections are refused at once."""
+    ports: tuple[Port, ...] = ()
 
     @property
     def throttled(self) -> bool:
-        return self.bandwidth != math.inf
+        return self.bandwidth != math.inf or any(port.bandwidth != math.inf for port in self.ports)
 
     def sent_at(self, now: float, size: int) -> float:
         """Reserve bandwidth for `size` bytes, and return the time at which the last of them is sent."""
         if not self.throttled:
             return now
-        self.free_at = max(self.free_at, now) + size / self.bandwidth
-        return self.free_at
+        parts: tuple[Link | Port, ...] = self, *self.ports
+        for each in parts:
+            each.free_at = max(each.free_at, now) + size / each.bandwidth
+        return max(each.free_at for each in parts)
 
     def sample_latency(self, rng: random.Random) -> float:
         delay = self.latency + rng.random() * self.spread
@@ -289,12 +301,12 @@ class SimulatedTransport(asyncio.Transport):
         for _, args in list(self._wire)[len(self._wire) - stalled :]:
             self._schedule_arrival(args)
 
-    def link_unthrottled(self) -> None:
-        """Reschedule the bytes in flight at full speed, after the link's bandwidth limit was removed."""
+    def bandwidth_changed(self) -> None:
+        """Reschedule the bytes in flight at the link's new speed."""
         arrivals, self._arrivals, self._last_arrival = self._arrivals, deque(), 0.0
-        for arrival in arrivals:
+        for arrival, (_, args) in zip(arrivals, list(self._wire), strict=False):
             arrival.cancel()
-            self._schedule_arrival(())
+            self._schedule_arrival(args)
 
     # --- receiving; these run on the receiving machine ---
 

@@ -13,7 +13,7 @@ import gc
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -21,7 +21,7 @@ from ...runtime.api import BackgroundSync, File, KeyValueStore, Runtime, Workers
 from .disk import MachineCrashed, SimulatedDisk, SimulatedFiles
 from .keyvalue import open_store
 from .loop import MACHINE, ResumeOrder, SimulatedLoop, io_callback
-from .network import Link, Owner, SimulatedListener, SimulatedNetwork, SimulatedTransport, Tap
+from .network import Link, Owner, Port, SimulatedListener, SimulatedNetwork, SimulatedTransport, Tap
 from .options import WorldOptions
 
 T = TypeVar("T")
@@ -178,6 +178,8 @@ class World:
         self.observer: Callable[[str, str], None] | None = None
         """Called with each event's source (such as a machine) and text, for a trace. It must not affect the run."""
         self._links: dict[tuple[str, str], Link] = {}
+        self._interfaces: dict[str, tuple[Port, Port]] = {}
+        """For sending and receiving."""
         self._connections: dict[SimulatedTransport, None] = {}
         self._link_changed: list[asyncio.Event] = []
         self._next_port = 40_000
@@ -255,6 +257,8 @@ class World:
         if link is None:
             default = self.options.network
             link = self._links[key] = Link(False, default.latency, default.spread, default.tail_chance, default.tail)
+            leaving, arriving = self._interfaces.get(source, ()), self._interfaces.get(target, ())
+            link.ports = () if leaving is arriving else (*leaving[:1], *arriving[1:])
         return link
 
     def set_blocked(self, source: str, target: str, blocked: bool) -> None:
@@ -281,7 +285,21 @@ class World:
                 link.free_at = 0.0
                 for connection in self._connections:
                     if (connection.owner.machine.name, connection.peer_machine) == (source, target):
-                        connection.link_unthrottled()
+                        connection.bandwidth_changed()
+
+    def share_interface(self, names: Sequence[str]) -> None:
+        """Put simulated machines behind one network interface, as processes of one computer. Call this first."""
+        self._interfaces |= dict.fromkeys(names, (Port(), Port()))
+
+    def set_interface_bandwidth(self, name: str, bandwidth: float) -> None:
+        """Limit the bytes per second of a shared interface, in each direction."""
+        for port in self._interfaces[name]:
+            port.bandwidth = bandwidth
+        for port in (port for ports in self._interfaces.values() for port in ports):
+            port.free_at = 0.0
+        for connection in self._connections:
+            if self.link(connection.owner.machine.name, connection.peer_machine).ports:
+                connection.bandwidth_changed()
 
     def heal(self) -> None:
         """Undo all network faults."""

@@ -85,8 +85,8 @@ class SteadyWriters:
     def _check_marks(self, writer: LedgerWriter) -> None:
         check_writer(writer)
         keeper = writer._keeper
-        for index, bookie in keeper.skipped.items():
-            if keeper.slow >> index & 1 and self._sim.checked:
+        for index, bookie in enumerate(keeper.ensemble):
+            if keeper.optional >> index & 1 and self._sim.checked:
                 self._world.feature(SKIPPED)
                 if (writer.id, bookie) not in self._sim.metadata.ever_marked:
                     raise Violation(f"ledger {writer.id}: the slow bookie {bookie} is skipped without a mark")
