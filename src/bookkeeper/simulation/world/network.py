@@ -43,7 +43,7 @@ class Tap(Protocol):
 
 @dataclass
 class Port:
-    """One direction of a machine's network interface, which all of its links share."""
+    """One direction of a machine's network interface. Its connections take turns, with one piece each."""
 
     bandwidth: float = math.inf
     """Bytes per second."""
@@ -68,8 +68,12 @@ class Link:
     ports: tuple[Port, ...] = ()
 
     @property
+    def takes_turns(self) -> bool:
+        return any(port.bandwidth != math.inf for port in self.ports)
+
+    @property
     def throttled(self) -> bool:
-        return self.bandwidth != math.inf or any(port.bandwidth != math.inf for port in self.ports)
+        return self.bandwidth != math.inf or self.takes_turns
 
     def sent_at(self, now: float, size: int) -> float:
         """Reserve bandwidth for `size` bytes, and return the time at which the last of them is sent."""
@@ -157,6 +161,8 @@ class SimulatedTransport(asyncio.Transport):
         self._arrivals: deque[asyncio.TimerHandle] = deque()
         self._stalled = 0
         """The number of writes and close notifications that are waiting for a blocked link to be restored."""
+        self._queued = 0
+        """The number that are waiting for their turn at a `Port`."""
 
     # --- asyncio.Transport ---
 
@@ -270,8 +276,11 @@ class SimulatedTransport(asyncio.Transport):
     def _deliver(self, call: Callable[..., None], *args: Any) -> None:
         """Run `call` at the connection's other end after the network latency, and never before an earlier delivery."""
         self._wire.append((call, args))
-        if self._world.link(self.owner.machine.name, self.peer_machine).blocked or self._stalled:
+        link = self._world.link(self.owner.machine.name, self.peer_machine)
+        if link.blocked or self._stalled:
             self._stalled += 1
+        elif self._arrivals and link.takes_turns:
+            self._queued += 1
         else:
             self._schedule_arrival(args)
 
@@ -290,9 +299,13 @@ class SimulatedTransport(asyncio.Transport):
         """Deliver the oldest data or close notification in flight, unless the link has been blocked meanwhile."""
         self._arrivals.popleft()
         if self._world.link(self.owner.machine.name, self.peer_machine).blocked:
-            self._stalled += 1  # the link went down while the bytes were in flight
+            self._stalled += 1 + self._queued  # the link went down while the bytes were in flight
+            self._queued = 0
         else:
             call, args = self._wire.popleft()
+            if self._queued:
+                self._queued -= 1
+                self._schedule_arrival(self._wire[len(self._arrivals)][1])
             call(*args)
 
     def link_restored(self) -> None:
