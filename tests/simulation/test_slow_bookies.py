@@ -14,6 +14,7 @@ from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.protocol.messages import GetListOfEntriesRequest
+from bookkeeper.quorum.lag import Lag, Sample
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.types import WriteFlag
 
@@ -366,3 +367,27 @@ def test_a_closing_client_delivers_its_last_copies_or_marks_their_ledger(share, 
         assert s.tap.promises["b1"].has(load.writer.id, load.writer.last_add_confirmed) != bool(marked)
 
     play(scenario)
+
+
+@pytest.mark.parametrize("delay_changes", [False, True])
+def test_copies_that_timed_out_on_a_bookie_that_stays_registered_are_marked(delay_changes):
+    async def script(s):
+        load = await Load.start(s)
+        await asyncio.sleep(1)
+        s.world.set_blocked("w", load.members[0], True)
+        await asyncio.sleep(9)
+        assert not await marks(s), "a bookie that may be dead is left to the auditor and its delay"
+        s.world.set_blocked("w", load.members[0], False)
+        await asyncio.sleep(10)
+        assert await marks(s) == {load.members[0]}
+        await load.close()
+
+    play(script, 4, delayEnsembleChange=delay_changes)
+
+
+def test_a_trial_is_sized_by_the_recent_rate_of_a_bookie_that_has_long_been_behind():
+    lag, peer = Lag(2.0, 6.0, 0.0), Lag(2.0, 6.0, 0.0)
+    for second in range(1, 61):
+        lag.update(second, sample := Sample(3.0, 20, 1 if second <= 50 else 8), [(peer, sample)])
+    lag.update(61, Sample(3.0, 20, 8), [(peer, Sample())])
+    assert lag.allowance - 20 > 0.9 * 8 * 6.0

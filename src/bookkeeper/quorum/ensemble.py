@@ -159,6 +159,7 @@ class EnsembleKeeper:
         "index_of",
         "late_failures",
         "optional",
+        "owing",
         "rounds",
         "skipped",
         "window",
@@ -184,6 +185,8 @@ class EnsembleKeeper:
         """Changes asked for so far."""
         self.late_failures = 0
         """Copies missing from entries that had their ack quorum already."""
+        self.owing: tuple[BookieId, ...] = ()
+        """The bookies, present or replaced, on which such copies timed out. The shell removes those it has seen to."""
         self.changes_disabled = False
         """The feature `disable_ensemble_change`; may be switched at any time."""
         self.index_of = _places(self.ensemble)
@@ -227,7 +230,7 @@ class EnsembleKeeper:
     @property
     def at_rest(self) -> bool:
         """No change is under way or due, and every index is sent to."""
-        return not (self.changing or self.delayed or self.held or self.skipped or self.optional)
+        return not (self.changing or self.delayed or self.held or self.skipped or self.optional or self.owing)
 
     # --- failures ---
 
@@ -241,6 +244,8 @@ class EnsembleKeeper:
                 return GiveUp(code)
         marked, incomplete = self.window.fail(index, [entry_id for entry_id, _ in failed])
         self.late_failures += marked - len(incomplete)
+        if marked > len(incomplete) and failed[-1][1] == RequestTimeoutError.code and bookie not in self.owing:
+            self.owing += (bookie,)
         if self._policy.delay_changes or self.optional >> index & 1:
             read_only = {entry_id for entry_id, code in failed if code == WriteOnReadOnlyError.code}
             return self._change_if_needed(incomplete, read_only)

@@ -111,7 +111,7 @@ class Lag:
         self._peer_delays: deque[tuple[float, float]] = deque(maxlen=MAX_SAMPLES)  # by time; the delays descend
         self._lost = self._paused = self._outpaced = 0.0  # the evidence of each kind, in seconds
         self._expected = 0.0  # the responses that an equal would have sent since its last one
-        self._answered = 0  # since it was last level with the writers
+        self._answered = 0.0  # since `_level_at`: when it was last level with the writers, if that is recent
         self._rate = 0.0  # responses per second while it was last behind
         self._in_trial = False
         self._trial_base = 0  # the adds in flight when the last trial began
@@ -136,6 +136,9 @@ class Lag:
         peer_delay = delays[(len(delays) - 1) // 2]
         floor = PEER_FACTOR * self._worst_peer_delay(now, max(sample.delay, self._delay), peer_delay)
         self.trails = sample.delay >= max(self._limit / 4, floor)
+        if now - self._level_at > (period := max(sample.delay, 2 * self._limit)):
+            self._answered *= period / (now - self._level_at)
+            self._level_at = now - period
         self._answered += sample.answered
         if sample.delay and self._answered:
             self._rate = self._answered / max(now - self._level_at, sample.delay)

@@ -8,6 +8,8 @@ and has the missing replicas repaired:
 - The ledger is marked as under-replicated, and autorecovery or the bookie copies the entries. The first mark is
   stored before the writer continues, so it outlives a writer that dies. It is renewed while copies are being missed
   and once afterwards, because a replication worker removes the mark when it has caught up.
+- A bookie on which copies of confirmed entries timed out may never lose its registration, and then nothing else
+  notices the gap. So the ledger is marked once that bookie responds again, even if it was replaced.
 - A mark that cannot be stored fails no append, except the first of a ledger that was created degraded.
 - The mark of a ledger that ends without entries is withdrawn.
 
@@ -117,6 +119,8 @@ class DegradedWrites:
             self._task.cancel()
             await asyncio.wait([self._task])
         self._note_missed()
+        self._unmarked.update(bookie for bookie in self._keeper.owing if bookie in self._placement.writable)
+        self._keeper.owing = ()
         await self._mark()
 
     async def _run(self) -> None:
@@ -131,11 +135,12 @@ class DegradedWrites:
             for index, bookie in list(keeper.skipped.items()):
                 await self._reconsider(index, bookie)
             await self._probe_barred()
+            await self._probe_owing()
             self._note_missed()
             if self._context.runtime.now() >= self._mark_due:
                 await self._mark()
                 self._note_missed()
-            if self._stopped or not (keeper.skipped or keeper.optional or self._unmarked):
+            if self._stopped or not (keeper.skipped or keeper.optional or keeper.owing or self._unmarked):
                 return
 
     @property
@@ -237,6 +242,16 @@ class DegradedWrites:
         for bookie in pacing.due_for_probe(self._context.runtime.now()) if self._keeper.skipped else ():
             if bookie not in self._keeper.ensemble and await _responds(self._context, self._placement, bookie):
                 pacing.pardon(bookie)
+
+    async def _probe_owing(self) -> None:
+        """Have the ledger marked for each that responds. The auditor sees to one that is no longer registered."""
+        keeper = self._keeper
+        for bookie in keeper.owing:
+            if bookie in self._placement.writable and bookie not in keeper.skipped.values():
+                if not await _responds(self._context, self._placement, bookie):
+                    continue
+                self._unmarked.add(bookie)
+            keeper.owing = tuple(each for each in keeper.owing if each != bookie)
 
     def _has_spare(self, index: int) -> bool:
         return self._spare(index) is not None

@@ -220,7 +220,7 @@ class AddPipeline:
             return
         self.sender.follow_keeper()
         owner = self._owner()
-        if owner is not None and (self.keeper.skipped or self.keeper.delayed):
+        if owner is not None and (self.keeper.skipped or self.keeper.delayed or self.keeper.owing):
             owner._copies_missed()
         if decision is None:
             return
