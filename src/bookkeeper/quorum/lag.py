@@ -25,6 +25,13 @@ EQUAL_PACE = 0.75
 PEER_FACTOR = 4
 """A delay counts only if it is this many times that of the peers."""
 
+PEER_MEMORY = 3
+"""The peers' delay excuses a bookie for at most this many times the limit, or a growing queue would excuse itself."""
+
+OUTPACED_FOR = 4
+"""To be outpaced, a bookie must have been behind for this many times the limit. On a link that is full, TCP gives
+equal connections very unequal shares for a few seconds."""
+
 MIN_TRIAL_DELAY, TRIAL_SECONDS, TRIAL_PAUSE_SECONDS = 0.2, 1.0, 5.0
 """A trial starts at this delay, and lasts this long unless the bookie loses ground. The next one follows a pause."""
 
@@ -106,7 +113,7 @@ class Lag:
         """The bytes and adds that it has been sent recently."""
         self._limit = limit
         self._headroom = headroom
-        self._now = self._answered_at = self._level_at = self._calm_at = self._trial_at = now
+        self._now = self._answered_at = self._empty_at = self._level_at = self._calm_at = self._trial_at = now
         self._delay = self._answered_delay = 0.0  # at the previous sample, and at the last one with responses
         self._peer_delays: deque[tuple[float, float]] = deque(maxlen=MAX_SAMPLES)  # by time; the delays descend
         self._lost = self._paused = self._outpaced = 0.0  # the evidence of each kind, in seconds
@@ -134,7 +141,8 @@ class Lag:
         """Judge the bookie against those that get the same entries."""
         delays = sorted(each.delay for _, each in peers) or [sample.delay]
         peer_delay = delays[(len(delays) - 1) // 2]
-        floor = PEER_FACTOR * self._worst_peer_delay(now, max(sample.delay, self._delay), peer_delay)
+        period = min(max(sample.delay, self._delay), PEER_MEMORY * self._limit)
+        floor = PEER_FACTOR * self._worst_peer_delay(now, period, peer_delay)
         self.trails = sample.delay >= max(self._limit / 4, floor)
         if now - self._level_at > (period := max(sample.delay, 2 * self._limit)):
             self._answered *= period / (now - self._level_at)
@@ -152,6 +160,7 @@ class Lag:
             self._answered_at, self._answered_delay = now, sample.delay
         if not sample.delay:
             self._level_at, self._answered, self._lost, self._outpaced, self._expected = now, 0, 0.0, 0.0, 0.0
+            self._empty_at = now
         self._now, self._delay = now, sample.delay
 
     def _worst_peer_delay(self, now: float, seconds: float, peer_delay: float) -> float:
@@ -172,9 +181,11 @@ class Lag:
         shares = [self._load_share(peer) * each.answered / peer.adds for peer, each in peers if peer.adds > 0]
         self._expected += EQUAL_PACE * self.adds * sum(shares) / max(len(shares), 1)
         if sample.answered and self._rate:
-            most = min(PEER_FACTOR * (now - self._answered_at), self._limit / 2)
-            self._outpaced = max(0.0, self._outpaced + min((self._expected - sample.answered) / self._rate, most))
-            self._expected = 0.0
+            silence, behind = now - self._answered_at, (self._expected - sample.answered) / self._rate
+            counted = min(behind, PEER_FACTOR * silence, self._limit / 2)
+            self._outpaced = max(0.0, self._outpaced + counted)
+            # The rest counts later if the peers respond in bursts, but not if this bookie has paused.
+            self._expected = min(behind - counted, self._limit) * self._rate if silence < self._limit / 4 else 0.0
 
     def _weigh(self, now: float, sample: Sample, floor: float, load_share: float) -> None:
         """Update the evidence. A bookie that gets more than its peers need only store as much as they do."""
@@ -186,7 +197,7 @@ class Lag:
             self._paused += limit / 2 if silence >= max(limit / 2, floor) else -2 * (now - self._now)
         self._paused = max(0.0, self._paused - (0.0 if sample.delay else (now - self._now) / 20))
         crawls = sample.moving and not sample.answered and silence >= max(4 * limit, floor)
-        is_outpaced = min(self._outpaced, sample.delay) >= limit
+        is_outpaced = min(self._outpaced, sample.delay) >= limit and now - self._empty_at >= OUTPACED_FOR * limit
         if self._lost >= max(limit, floor) or self._paused >= 2 * limit or crawls or is_outpaced:
             self.slow = self.is_behind = True
             self._restart_proof(now)

@@ -1,7 +1,8 @@
 """Writers on machines whose links and disks keep changing their speed (spec safety LV-12, PI-22).
 
 Each machine has a bookie and autorecovery behind one network interface. In every phase, each writer must reach most of
-the pace of its best ack quorum. At the end, every copy must be restored and no machine demoted, without an operator.
+the pace that repair leaves to its best ack quorum. At the end, every copy must be restored and no machine demoted,
+without an operator.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ...autorecovery.checker import digest_of
 from ...autorecovery.daemon import AutoRecovery
+from ...client.reads.replicas import Replicas
 from ...client.writer import LedgerWriter
 from ...config import ServerConfiguration
 from ...metadata.observations import Observations, demoted_in
@@ -31,7 +34,7 @@ SETTINGS = {"clientWriteBufferHighWaterMark": BUFFER, "clientWriteBufferLowWater
 BACKLOG_SECONDS = 5.0
 """The application sheds what it could not append for this long."""
 
-PHASES, SETTLING_SECONDS, MEASURED_SECONDS, REPAIR_SECONDS = 3, 20.0, 15.0, 300.0
+PHASES, SETTLING_SECONDS, MEASURED_SECONDS, REPAIR_SECONDS = 3, 30.0, 15.0, 300.0
 LINKS = math.inf, math.inf, math.inf, 0.6, 0.3, 0.1
 """As shares of the offered rate."""
 DISKS = 0.0, 0.0, 0.0, 0.0, 0.2, 1.2
@@ -40,6 +43,13 @@ DISKS = 0.0, 0.0, 0.0, 0.0, 0.2, 1.2
 BESIDE_SLOW_DISKS = 0.5
 """A writer waits for a bookie that has `EQUAL_PACE`, or this share if its peers take seconds to respond. Their
 latency then takes half of the time for which it may run ahead to compare them."""
+
+REPAIR_SHARE = 0.75
+"""The most of a link that repair may take from the writers. It yields only to bookies that are reported as slow, and
+its minimum rate is much of these narrow links."""
+
+TRIAL_SECONDS = 5.0
+"""What a writer may lose by an ensemble change. The spare may be slow too, which only its adds can show."""
 
 
 class Speed(NamedTuple):
@@ -92,10 +102,10 @@ class SpeedWorkload:
             sim.allow_unclosed(ledger)
             writers.append(writer := _Writer(ledger))
             writer.tasks.append(sim.begin("writer", self._write(writer)))
-        for number, speeds in enumerate(self._phases):
+        if len({*self._phases[0].values()}) == 1:
+            sim.begin("writer", self._expect_no_mark())
+        for speeds in self._phases:
             await self._run_phase(speeds, writers)
-            if not number and len({*speeds.values()}) == 1 and sim.metadata.ever_marked:
-                raise Violation("a copy was given up although all bookies are equally slow")
         self._set_speeds(dict.fromkeys(self._names, Speed()))
         for writer in writers:
             writer.tasks[0].cancel()
@@ -140,22 +150,40 @@ class SpeedWorkload:
     async def _run_phase(self, speeds: Mapping[str, Speed], writers: list[_Writer]) -> None:
         self._set_speeds(speeds)
         await asyncio.sleep(SETTLING_SECONDS)
-        before = [(each.acknowledged, each.ledger.metadata.last_ensemble[1]) for each in writers]
+        before = [(each.acknowledged, each.ledger.metadata) for each in writers]
+        copied = {name: self._repair_bytes(name) for name in self._names}
         await asyncio.sleep(MEASURED_SECONDS)
-        best, counts = 1.0, []
-        for writer, (count, ensemble) in zip(writers, before, strict=True):
+        best, counts, left, changes = 1.0, [], {}, 0
+        for name, speed in speeds.items():
+            taken = (self._repair_bytes(name) - copied[name]) / (RATE * SIZE * MEASURED_SECONDS)
+            left[name] = speed.link - min(taken, REPAIR_SHARE * speed.link)
+        for writer, (count, earlier) in zip(writers, before, strict=True):
             if writer.tasks[0].done():
                 writer.tasks[0].result()
-            for each in ensemble, writer.ledger.metadata.last_ensemble[1]:
-                best = min(best, sorted(speeds[bookie.partition(":")[0]].link for bookie in each)[1])
+            changes = max(changes, len(writer.ledger.metadata.ensembles) - len(earlier.ensembles))
+            for each in earlier.last_ensemble[1], writer.ledger.metadata.last_ensemble[1]:
+                best = min(best, sorted(left[bookie.partition(":")[0]] for bookie in each)[1])
             counts.append(writer.acknowledged - count)
         # A bookie that is needed again first stores its old queue.
         share = BESIDE_SLOW_DISKS if any(speed.disk > 1 for speed in speeds.values()) else EQUAL_PACE
-        needed = share * best * RATE * MEASURED_SECONDS - (WINDOW + BUFFER) / SIZE
+        needed = share * best * RATE * (MEASURED_SECONDS - TRIAL_SECONDS * bool(changes)) - (WINDOW + BUFFER) / SIZE
         if sum(counts) < needed or (needed > 10 * len(writers) and not all(counts)):
             raise Violation(f"the writers appended {counts} entries, but their best quorum allows {best:.0%}: {speeds}")
         if best > min(speed.link for speed in speeds.values()):
             self._world.sometimes("the pace of the best quorum was kept")
+
+    async def _expect_no_mark(self) -> None:
+        """Watch a first phase with equal speeds, until an audit's reads have narrowed one machine's link."""
+        end = self._world.loop.time() + SETTLING_SECONDS + MEASURED_SECONDS
+        while self._world.loop.time() < end and max(map(self._repair_bytes, self._names)) < 2 * SIZE:
+            if self._sim.metadata.ever_marked:
+                self._sim.fail(Violation("a copy was given up although all bookies are equally slow"))
+            await asyncio.sleep(0.1)
+
+    def _repair_bytes(self, name: str) -> int:
+        """Return what a machine has received from the others, while its link or theirs was narrow."""
+        others = [host for each in self._names if each != name for host in (each, f"repair-{each}")]
+        return sum(self._world.link(each, own).throttled_bytes for each in others for own in (name, f"repair-{name}"))
 
     async def _follow_demotions(self) -> None:
         async with aclosing(Observations(self._sim.cluster.driver("writer")).watch()) as changes:
@@ -167,13 +195,18 @@ class SpeedWorkload:
                         self._sim.fail(Violation(f"the healthy machine {self._demoted} is demoted"))
 
     async def _await_repair(self, ledgers: list[LedgerWriter]) -> None:
-        def missing() -> str | None:
+        client = await self._sim.connect("reader")
+
+        async def missing() -> str | None:
             for ledger in ledgers:
                 record = self._sim.metadata.current(ledger.id)
                 assert record is not None
+                replicas = Replicas(client.context, record, digest_of(record))
                 for entry_id in range(record.last_entry_id + 1):
                     for bookie in record.ensemble_at(entry_id):
-                        if not self._sim.tap.promises[bookie.partition(":")[0]].has(ledger.id, entry_id):
+                        if self._sim.tap.promises[bookie.partition(":")[0]].has(ledger.id, entry_id):
+                            continue  # otherwise its connection may have ended before the response
+                        if not (await self._sim.on("reader", replicas.one(bookie, entry_id))).ok:
                             is_marked = (ledger.id, bookie) in self._sim.metadata.ever_marked
                             return f"{bookie} lacks entry {entry_id} of ledger {ledger.id}, " + (
                                 "which was not repaired" if is_marked else "which was given up without a mark"
@@ -181,7 +214,7 @@ class SpeedWorkload:
             return self._demoted and f"{self._demoted} stays demoted"
 
         deadline = self._world.loop.time() + REPAIR_SECONDS
-        while problem := missing():
+        while problem := await missing():
             if self._world.loop.time() > deadline:
                 raise Violation(problem)
             await asyncio.sleep(5)

@@ -66,6 +66,7 @@ class Link:
     refused: bool = False
     """New connections are refused at once."""
     ports: tuple[Port, ...] = ()
+    throttled_bytes: int = 0
 
     @property
     def takes_turns(self) -> bool:
@@ -79,6 +80,7 @@ class Link:
         """Reserve bandwidth for `size` bytes, and return the time at which the last of them is sent."""
         if not self.throttled:
             return now
+        self.throttled_bytes += size
         parts: tuple[Link | Port, ...] = self, *self.ports
         for each in parts:
             each.free_at = max(each.free_at, now) + size / each.bandwidth
