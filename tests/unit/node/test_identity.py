@@ -38,12 +38,12 @@ def test_a_twin_always_prevents_a_start_and_otherwise_a_call_always_allows_it():
     [
         (Reach.SELF, History.EMPTY, {*Peers}),
         (Reach.SELF, History.UNCHANGED, {*Peers}),
-        (Reach.SELF, History.CHANGED, {Peers.ABSENT, Peers.SILENT}),
-        (Reach.SELF, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT}),
-        (Reach.NOBODY, History.EMPTY, {Peers.SILENT}),
-        (Reach.NOBODY, History.UNCHANGED, {Peers.ABSENT, Peers.SILENT}),
+        (Reach.SELF, History.CHANGED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
+        (Reach.SELF, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
+        (Reach.NOBODY, History.EMPTY, {Peers.OLDER}),
+        (Reach.NOBODY, History.UNCHANGED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
         (Reach.NOBODY, History.CHANGED, set()),
-        (Reach.NOBODY, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT}),
+        (Reach.NOBODY, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
     ],
 )
 def test_only_these_nodes_start_without_a_call(reach, history, starts_with):
