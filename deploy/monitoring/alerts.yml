@@ -26,6 +26,14 @@ groups:
           summary: "Serving voters of etcd: {{ $value }} of 3"
           description: "Stop no other machine. `bookkeeper cluster status` shows which voter is missing, and why."
 
+      - alert: BookKeeperGatewayDown
+        expr: gateway_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Native profiles cannot use the gateway of {{ $labels.instance }}"
+          description: "Another program has its port, by default 2381. Stop that program, and the node takes the port."
+
       - alert: BookKeeperBookieDown
         expr: max by (job) (cluster_bookies{state="down"}) > 0
         for: 1m

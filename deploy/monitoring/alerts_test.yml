@@ -544,6 +544,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: gateway_up{job="bookkeeper",instance="b1",process="node"}
+        values: 1+0x4 0+0x5
+    alert_rule_test:
+      - {alertname: BookKeeperGatewayDown, eval_time: 6m, exp_alerts: []}
+      - alertname: BookKeeperGatewayDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1, process: node}
+            exp_annotations:
+              summary: "Native profiles cannot use the gateway of b1"
+              description: "Another program has its port, by default 2381. Stop that program, and the node takes the port."
+
+  - interval: 1m
+    input_series:
       - series: etcd_serving_voters{job="bookkeeper",instance="b1",process="node"}
         values: 3+0x14 2+0x6
     alert_rule_test:

@@ -133,6 +133,7 @@ if TYPE_CHECKING:
     from .namespace.namespace import Namespace as Namespace
     from .streams.operations import Position as Position, StreamInfo as StreamInfo
     from .namespace.opening import open_namespace as open_namespace
+    from .security.profiles import kafka_arguments as kafka_arguments
     from .streams.segments.orphans import Orphans as Orphans
     from .streams.policies.writing import Visibility as Visibility, WritePolicy as WritePolicy
     from .streams.publishing.collecting import Collected as Collected
@@ -221,6 +222,7 @@ _LAZY = {
     "namespace.namespace": "Namespace",
     "streams.operations": "Position StreamInfo",
     "namespace.opening": "open_namespace",
+    "security.profiles": "kafka_arguments",
     "streams.segments.orphans": "Orphans",
     "streams.policies.writing": "Visibility WritePolicy",
     "streams.publishing.collecting": "Collected",

@@ -35,7 +35,7 @@ class JoinedCluster(Cluster):
 
     async def start(self):
         await asyncio.gather(*(host.boot() for host in self.hosts))
-        await self.shell(block("start/cluster.md", "cluster create"), self.hosts[0])
+        await self.shell(block("start/cluster.md", "cluster create", {"/opt/bookkeeper/bin/": ""}), self.hosts[0])
         for host in self.hosts:
             self.start_node(host)
         await self.ready()

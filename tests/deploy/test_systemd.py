@@ -171,11 +171,18 @@ def test_a_node_with_a_join_file_runs_etcd_as_the_service_user_and_survives_rebo
     with machine() as host:
         host.environ |= variables
         host.outside.run(f"ip address add {ADDRESS}/32 dev lo")
-        install = block("start/cluster.md", "useradd", {"apt-get install": ": the sandbox has"})
-        host.run(f"cd /source\n{install}", seconds=1200)
-        shell = f"cd /root\n{install[install.index('export PATH') :]}"
-        host.run(shell + block("start/cluster.md", "cluster create", {"host1 host2 host3": ADDRESS}))
-        host.run(shell + block("start/cluster.md", "OPTIONS=", {"host1": ADDRESS}))
+        host.run("cd /source\n" + block("start/cluster.md", "venv", {"apt-get install": ": has"}), seconds=1200)
+        host.run("cd /root\n" + block("start/cluster.md", "cluster create", {"host1 host2 host3": ADDRESS}))
+        install = "cd /root\n" + block("start/cluster.md", "cluster install", {"host1": ADDRESS})
+        assert "useradd" in host.run(f"{install.rstrip()} --dry-run; ! id bookkeeper; test ! -e /etc/bookkeeper")
+        host.run(install)
+        host.wait("systemctl is-active bookkeeper-node")
+        assert host.run(install).strip() == "the node is installed and runs"
+        shell = "cd /root; . /etc/profile.d/bookkeeper.sh\n"
+        code, output = host.attempt(
+            shell + "bookkeeper cluster invite 10.0.0.2; bookkeeper cluster install 10.0.0.2.join"
+        )
+        assert (code, f"is installed as {ADDRESS}" in output) == (2, True), output
         host.run(shell + "pgrep --uid bookkeeper --exact etcd; bookkeeper profile create shop --kafka --read orders")
         for stop in host.shut_down, host.kill:
             stop()

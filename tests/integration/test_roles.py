@@ -71,14 +71,18 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
                 await opened.wait()
             for name in "revoked", "revoked-reader":
                 assert "warning" not in (await profile(cluster, "revoke", name)).stdout
-            for role in "full", "read", "metrics":
+            for role in "full", "write", "read", "metrics":
                 await profile(cluster, "create", role, "--role", role)
         later = (ca := JoinFile.read(machine.join).authority()).issue_profile("later", "unknown", 1)
         (tmp_path / "later.profile").write_bytes(later.key + later.chain + ca.pem)
         async with bookkeeper.open_namespace("/streams", profile=tmp_path / "full.profile") as namespace:
             await check_watch_hides_values(visitor_of(cluster, "read").connection(machine.host, gateway), namespace)
-            async with namespace.client.create_ledger(**ONE_COPY, password=b"known") as ledger:
-                await ledger.append(b"entry")
+            await profile(cluster, "create", "shop", "--kafka", "--read", "orders")
+            async with (
+                namespace.client.create_ledger(**ONE_COPY, password=b"known") as ledger,
+                namespace.client.create_ledger(**ONE_COPY, password=b"known") as second,
+            ):
+                await asyncio.gather(ledger.append(b"entry"), second.append(b"entry"))
 
         reads, writes = requests.bookie_requests(ledger.id, hashlib.sha1(b"ledgerknown").digest())
         gets, others = requests.etcd_requests()
@@ -88,15 +92,18 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
         for name, (ports, at_bookie, at_gateway) in {
             **dict.fromkeys(["revoked", "revoked-reader", "expired", "later"], (set(), {}, {})),
             "metrics": (scraped, {}, {}),
-            "read": ({"bookie", "gateway"}, reads, gets),
+            "read": (scraped | {"bookie"}, reads, gets),
             "full": (
                 scraped | {"bookie", "console"},
                 reads | writes,
                 gets | others,
             ),  # its adds prove that none has fenced
+            "write": (scraped | {"bookie"}, reads | writes, gets),
         }.items():
             visitor, host, status = visitor_of(cluster, name), machine.host, machine.status_port
             assert await open_ports(machine, cluster, visitor, ledger.id, console) == ports, name
+            if name == "write":  # the full profile has fenced the first ledger
+                reads, writes = requests.bookie_requests(second.id, hashlib.sha1(b"ledgerknown").digest())
             found = await allowed(reads | writes, requests.bookie_allows, visitor, host, machine.bookie_port)
             assert found == {*at_bookie}, name
             for port, expected in (gateway, at_gateway), (gateway - 1, {}), (gateway - 2, {}):
@@ -104,9 +111,10 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
                 assert await allowed(gets | others, requests.etcd_allows, connection) == {*expected}, name
                 await connection.close()
             for port in () if name == "full" else (gateway, status, status + 1, status + 3, console):
-                expected = {("GET", "/metrics")} if name == "metrics" and port != console else set()
+                expected = {("GET", "/metrics")} if name in ("metrics", "read", "write") and port != console else set()
                 assert await asyncio.to_thread(requests.http_allowed, visitor, host, port, pages) == expected, name
 
+        await check_writer_requests(cluster, machine.host, gateway)
         for name, why in {
             "revoked": "was revoked",
             "expired": "expired at 2",
@@ -119,6 +127,22 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
         assert "the profile expired has expired" in (await cluster.run(*doctor, check=False)).stdout
         await profile(cluster, "create", "expired", "--replace", "--expires", "90d")
         assert "profile-expiry" not in (await cluster.run(*doctor, check=False)).stdout
+
+
+async def check_writer_requests(cluster, host, port):
+    permitted, forbidden = requests.writer_requests()
+    await profile(cluster, "create", "rival", "--role", "write")
+    full, writer, rival = (visitor_of(cluster, name).connection(host, port) for name in ("full", "write", "rival"))
+    assert await allowed(permitted | forbidden, requests.etcd_allows, writer) == {*permitted}
+    assert await allowed(permitted | forbidden, requests.etcd_allows, full) == {*permitted, *forbidden}
+    for owner in full, rival, writer:
+        lease = (await owner.call(messages.GRANT, {"ttl": 60, "id": 7 * (owner is writer)})).id
+        assert lease != 7
+        assert bool((await writer.call(messages.KEEP_ALIVE, {"id": lease})).ttl) == (owner is writer)
+        put = {"success": [{"put": {"key": b"/ledgers/fences/probe", "lease": lease}}]}
+        for call in (messages.TXN, put), (messages.REVOKE, {"id": lease}):
+            assert await requests.etcd_allows(writer, call) == (owner is writer)
+    await asyncio.gather(full.close(), writer.close(), rival.close())
 
 
 async def check_watch_hides_values(connection, namespace):

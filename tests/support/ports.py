@@ -13,8 +13,9 @@ from aiokafka.errors import KafkaError
 
 import bookkeeper
 from bookkeeper import BookKeeperError, ClientConfiguration
-from bookkeeper.metadata.etcd.connection import Connection, split_address
+from bookkeeper.metadata.etcd.connection import Connection
 from bookkeeper.metadata.etcd.messages import RANGE
+from bookkeeper.metadata.uri import split_address
 from bookkeeper.runtime.real import RealRuntime
 
 LISTENING = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}

@@ -93,7 +93,7 @@ async def bookie_allows(visitor, host, port, frame):
 
 def etcd_requests():
     """Return the calls that only read, and the others. None harms the cluster if it is allowed."""
-    key, secret = {"key": b"/probe"}, {"key": b"/ledgers/tree/03/streams/.kafka/credentials"}
+    key, secret = {"key": b"/ledgers/probe"}, {"key": b"/ledgers/tree/03/streams/.kafka/credentials"}
     parts = {"key": b"/ledgers/tree/05/streams/.kafka/parts/c", "range_end": b"/ledgers/tree/06"}
     reads = {
         "range": (etcd.RANGE, key),
@@ -131,6 +131,60 @@ def etcd_requests():
     for name in "KV/Put", "KV/DeleteRange", "Maintenance/Snapshot", "Lease/LeaseLeases", "Auth/UserList":
         others[name] = etcd.DEFRAGMENT._replace(path=f"/etcdserverpb.{name}"), {}
     return reads, others
+
+
+def writer_requests():
+    """Return the calls that the role `write` may make, and those of a full profile that are closest to them."""
+
+    def put(key, **more):
+        return {"put": {"key": b"/ledgers/" + key, **more}}
+
+    def txn(*operations, **more):
+        return etcd.TXN, {"success": operations, **more}
+
+    def read(key, end=b"", **more):
+        return {"key": b"/ledgers/" + key, **({"range_end": end} if end else {}), **more}
+
+    own, acls = b"tree/02/streams/probe", b"tree/03/other/.kafka/acls"
+    changed = {"result": etcd.LESS, "target": etcd.MOD_REVISION, "mod_revision": 1}
+    never = {"compare": [read(b"instanceid", **changed)]}  # so that a full profile changes nothing
+    allowed = {
+        "read a record": (etcd.RANGE, read(own)),
+        "list": (etcd.RANGE, read(b"tree/", b"/ledgers/tree0", keys_only=True)),
+        "follow": (etcd.WATCH, {"create": read(own)}),
+        "change": txn(put(own), {"txn": {"success": [put(b"removals/001")]}}, **never),
+        "remove a record": txn({"delete": read(own)}, **never),
+        "compare revisions": txn(compare=[read(b"tree/", b"/ledgers/tree0", **changed)]),
+        "allocate": txn(put(b"idgen/1"), {"range": read(b"idgen/", b"/ledgers/idgen0")}, **never),
+    }
+    keys = (
+        acls, b"tree/04/streams/.kafka/parts/acls/", b"tree/03/streams/.kafka/credentials", b"instanceid",
+        b"tree/03/streams/.profiles/app", b"tree/03/.restore/x/profiles", b"tree/03/.restore/x/formats",
+        b"tree/04/streams/.kafka/brokers/1", b"tree/02/streams/.config", b"cookies/x", b"bookies/writable/x",
+        b"underreplication/disable", b"idgen/base", b"tree/05/streams/a/<default>/.kafka/acls",
+    )  # fmt: skip
+    refused = {
+        **{f"put {key}": txn(put(own), put(key), **never) for key in keys},
+        **{f"delete {key}": txn({"delete": read(key)}, **never) for key in (*keys, b"tree/02/streams/.kafka")},
+        "put a member": txn({"put": {"key": b"/nodes/cluster"}}, **never),
+        "put otherwise": txn(failure=[put(acls)]),
+        "put nested": txn({"txn": {"failure": [{"txn": {"success": [put(acls)]}}]}}, **never),
+        "put two at once": txn(put(own) | {"delete": read(acls)}, **never),
+        "put a binding": txn(put(own, value=b"1\nBKDL\n{}"), **never),
+        "put with a foreign lease": txn(put(own, lease=7), **never),
+        "delete a range": txn({"delete": read(own, b"/ledgers/tree/04")}, **never),
+        "compare a value": txn(compare=[read(acls, result=etcd.LESS, target=etcd.VALUE, value=b"x")]),
+        "compare nested": txn({"txn": {"compare": [read(acls, result=etcd.EQUAL, target=etcd.VALUE, value=b"x")]}}),
+        "compare outside": txn(compare=[{"key": b"/nodes/cluster", **changed}]),
+        "read beside a put": txn(put(own), {"range": read(acls)}, **never),
+        "read nested": txn({"txn": {"success": [{"range": read(acls)}]}}),
+        "read the ACLs": (etcd.RANGE, read(b"tree/03/streams/.kafka/acls")),
+        "read the profiles": (etcd.RANGE, read(b"tree/03/.restore/", b"/ledgers/tree/03/.restore0")),
+        "read the members": (etcd.RANGE, {"key": b"/nodes/cluster"}),
+        "read to the end": (etcd.RANGE, read(b"underreplication/", b"\0")),
+        "follow the members": (etcd.WATCH, {"create": {"key": b"/nodes/cluster"}}),
+    }
+    return allowed, refused
 
 
 async def etcd_allows(connection, call):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..doctor.checks import run_checks
-from ..doctor.findings import Finding, Severity, by_severity
+from ..doctor.findings import UNCHECKED, Finding, Severity, by_severity
 from ..doctor.inspection import inspect_cluster
 from ..doctor.namespaces.space import space_findings
 from ..doctor.namespaces.streams import stream_findings
@@ -40,6 +40,11 @@ class Diagnosis:
     def healthy(self) -> bool:
         """Whether no action is needed, because every finding is only a note."""
         return all(finding.severity is Severity.NOTE for finding in self.findings)
+
+    @property
+    def complete(self) -> bool:
+        """Whether every check has run, except for those that the profile's role does not allow."""
+        return self.initialised and all(finding.name != UNCHECKED for finding in self.findings)
 
 
 class Diagnostics(Operations):

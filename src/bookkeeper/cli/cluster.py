@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, astuple
 from pathlib import Path
@@ -10,12 +11,13 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE
-from ..errors import ConfigurationError
-from ..node import ca_replacement
+from ..errors import ConfigurationError, UnsafeOperationError
+from ..node import ca_replacement, installation
 from ..node.join_file import JoinFile, check_host, loopback_address, require_driver
 from ..runtime import Runtime
 from .options import Commands, ForceOption, JsonOption, rate_option
 from .output import (
+    EXIT_ERROR,
     EXIT_USAGE,
     confirm,
     execute,
@@ -23,6 +25,7 @@ from .output import (
     failing_on,
     print_json,
     print_line,
+    print_notice,
     print_table,
     showing_progress,
 )
@@ -36,7 +39,7 @@ T = TypeVar("T")
 
 app = Commands("Create a secure cluster that runs its own etcd, and add, move, retire and recover its machines.")
 
-DEFAULT_DIRECTORY = Path("/var/lib/bookkeeper")
+DEFAULT_DIRECTORY = installation.DATA
 
 JoinOption = Annotated[
     Path, typer.Option("--join", metavar="FILE", envvar="BOOKKEEPER_JOIN", help="A machine's join file.")
@@ -71,9 +74,44 @@ def create_command(
     print_line(
         "Each file gives full control of the cluster. Move it to its machine, and start the node there, here with:"
     )
-    print_line(f"  bookkeeper node --dir {directory} --join {files[0]}")
+    start = "cluster install" if directory == DEFAULT_DIRECTORY else f"node --dir {directory} --join"
+    print_line(f"  bookkeeper {start} {files[0]}")
     if restore:
         print_line("When all nodes run, finish the restore with `bookkeeper metadata resume-gc`.")
+
+
+@app.command("install")
+def install_command(
+    join: Annotated[Path, typer.Argument(metavar="FILE", help="This machine's join file.")],
+    options: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="Further options of `bookkeeper node`.")
+    ] = None,
+    broker: Annotated[bool, typer.Option("--broker", help="Also run a broker for Kafka clients.")] = False,
+    disable_etcd: Annotated[
+        bool, typer.Option("--disable-etcd", help="Stop and disable the service etcd, which Debian's package starts.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the steps.")] = False,
+) -> None:
+    """Set up this machine's user, directories and systemd unit, and start its node. Run it as root.
+
+    It can be repeated, and then only adds what is missing.
+    """
+    read_join(join)
+    plan = installation.Installation(join, ["--broker"] * broker + (options or []), disable_etcd)
+    if os.geteuid() and not dry_run:
+        fail("only root can install a node: run this command as root, or pass --dry-run", EXIT_USAGE)
+    with failing_on(OSError, EXIT_ERROR), failing_on(UnsafeOperationError, EXIT_ERROR), failing_on(ConfigurationError):
+        for step in (steps := plan.plan()):
+            print_line(step.text)
+            if not dry_run:
+                step.run()
+        for note in plan.notes():
+            print_notice(f"note: {note}")
+    if dry_run or not steps:
+        print_line("nothing was changed" if steps else "the node is installed and runs")
+    else:
+        print_line(f"the node is starting. Its log is in `journalctl -u {installation.UNIT}`")
+        print_line(f"To use `bookkeeper` in this shell, run: . {installation.SHELL_FILE}")
 
 
 @app.command("status")

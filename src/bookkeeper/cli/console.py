@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import signal
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -14,6 +15,7 @@ from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..spark.jobs.tables.display import Display
 from ..streams.names.address import parse_namespace
+from ..types import is_loopback
 from . import output
 from .logs import log_ignored_security, log_warnings
 from .options import duration_option
@@ -42,8 +44,9 @@ def console(
 ) -> None:
     """Serve a read-only web console for a cluster.
 
-    Shows findings, repair progress, traffic, bookies, ledgers, streams and topics. Tokens and TLS come from the
-    httpServer* settings, as for the HTTP API. Ctrl-C or SIGTERM stops it.
+    Shows findings, repair progress, traffic, machines, bookies, ledgers, streams and topics. With a profile, it prints
+    an address on loopback with a one-time secret. Otherwise tokens and TLS come from the httpServer* settings, as for
+    the HTTP API. Ctrl-C or SIGTERM stops it.
     """
     log_warnings()
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
@@ -53,7 +56,9 @@ def console(
     cluster.client_settings()
     config = cluster.settings()
     log_ignored_security(cluster.sources.ignored_security())
-    options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval, schemas.settings())
+    has_own_login = any(key.startswith("httpServer") for key in cluster.sources.values)
+    show = _show_next if config.profileFile and is_loopback(host) and not has_own_login else None
+    options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval, schemas.settings(), show)
     with output.failing_on(OptionError):
         Display(options.registry, decode=False).close()
 
@@ -67,3 +72,8 @@ def console(
                 await stop.requested.wait()
 
     output.execute(main)
+
+
+def _show_next(url: str) -> None:
+    with suppress(OSError):
+        output.print_line(f"signed in. For another browser, open {url}")

@@ -25,7 +25,7 @@ def _join_directories(arguments: list[str]) -> list[str]:
 
 def _shell(arguments: list[str]) -> list[str]:
     match arguments:
-        case ["-conf" | "--conf" | "-c", path, verb, *rest]:
+        case ["-conf" | "--conf" | "--profile" | "-c", path, verb, *rest]:
             verb, *rest = _shell([verb, *rest])
             return [verb] if verb.startswith("-") else [verb, "--conf", path, *rest]
         case ["help", *verb]:

@@ -66,13 +66,13 @@ def upgrade_command(
     ] = None,
     force: ForceOption = False,
 ) -> None:
-    """Switch a running cluster that release 0.5.0 or earlier created to this release's formats, for good.
+    """Switch a running cluster that an earlier release created to this release's formats, for good.
 
-    Those releases then cannot use topics or groups, so upgrade all brokers, applications, jobs and tools first.
+    Release 0.6.0 and earlier then cannot read its topics, so upgrade all brokers, applications, jobs and tools first.
     Run it again after an interruption. A new cluster does not need it.
     """
     uri = cluster.target()
-    confirm(f"Switch {uri} to formats that release 0.5.0 and earlier cannot read?", force)
+    confirm(f"Switch {uri} to formats that earlier releases cannot read?", force)
     for path in administer(cluster, lambda admin: admin.cluster.upgrade(namespaces=namespaces or ()), Access.ADMIN):
         print_line(f"converted namespace {path}")
     print_line(f"{uri} has this release's formats")

@@ -75,7 +75,7 @@ def create_command(
     if kafka and not acls:
         fail("this profile would allow nothing: pass --write TOPIC, or --read TOPIC with --group NAME", EXIT_USAGE)
     if acls and not kafka:
-        fail("only brokers can restrict a client to topics and groups: add --kafka, or use --role read", EXIT_USAGE)
+        fail("only brokers can restrict a client to topics and groups: add --kafka, or use --role", EXIT_USAGE)
     if kafka:
         files = _run(join, namespace, lambda profiles: profiles.create_kafka(name, grants, out, replace=replace))
         print_line(f"wrote {', '.join(map(str, files))}. Keep them secret.")
@@ -106,7 +106,7 @@ def _describe(name: str, created: Created) -> None:
     path, certificate, earlier = created
     role = certificate.role if certificate else Role.FULL
     until = f" until {utc_text(certificate.expires_ms)}" if certificate and certificate.expires_ms else ""
-    use = "Pass it as --conf, or in Python and Spark as `profile`."
+    use = "Pass it as --profile, or in Python and Spark as `profile`."
     if role == Role.METRICS:
         use = "Give it to Prometheus as the CA, the certificate and the key."
     print_line(f"wrote {path}, which gives {ACCESS[role]}{until}. {use}")

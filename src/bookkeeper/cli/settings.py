@@ -1,7 +1,8 @@
 """The settings loader of all commands.
 
-Settings come from a file (`--conf`, else BOOKIE_CONF), then from variables PULSAR_PREFIX_<key> and BK_<key>, then from
-options. The later source wins, key by key, so `--uri` never discards the credentials in the file.
+Settings come from a file (`--conf` or `--profile`, else BOOKIE_CONF), then from variables PULSAR_PREFIX_<key> and
+BK_<key>, then from options. The later source wins, key by key, so `--uri` never discards the credentials in the file.
+For commands that are clients of a cluster, BOOKKEEPER_PROFILE takes the place of BOOKIE_CONF and BOOKKEEPER_URI.
 
 BOOKKEEPER_URI is the default for `--uri`. It yields to the address in the settings when `--conf` is typed, and always
 for commands that act as one bookie. Typer does not read either variable, because it would pass them on as if typed.
@@ -26,6 +27,12 @@ from .output import EXIT_USAGE, fail, failing_on, print_notice
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
 ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", metavar="FILE", help=CONF_HELP)]
+CLIENT_HELP = (
+    "Profile or settings file. Default: BOOKKEEPER_PROFILE, else BOOKIE_CONF. Variables BK_<key> override its keys."
+)
+ProfileOption = Annotated[
+    Path | None, typer.Option("--conf", "--profile", "-c", "-conf", metavar="FILE", help=CLIENT_HELP)
+]
 UriOption = Annotated[
     str | None,
     typer.Option(
@@ -57,11 +64,15 @@ class ClusterOptions:
     """The cluster that a command works on, and its settings. Every method ends the command on invalid settings."""
 
     uri: UriOption = None
-    conf: ConfOption = None
+    conf: ProfileOption = None
 
     @cached_property
     def sources(self) -> Sources:
-        return Sources(self.conf)
+        return Sources(self._file)
+
+    @property
+    def _file(self) -> Path | None:
+        return self.conf or (Path(name) if (name := os.environ.get("BOOKKEEPER_PROFILE")) else None)
 
     @property
     def explicit(self) -> bool:
@@ -72,7 +83,7 @@ class ClusterOptions:
         """Return all settings with the non-None `overrides` applied. A metadata service URI is not required."""
         if self.uri == "":  # usually an unset shell variable: do not fall back to another cluster
             fail("--uri is empty: pass a metadata service URI, or omit the option", EXIT_USAGE)
-        default = None if self.conf else os.environ.get("BOOKKEEPER_URI")
+        default = None if self._file else os.environ.get("BOOKKEEPER_URI")
         return self.sources.load(**{"metadataServiceUri": self.uri or default or None, **overrides})
 
     def client_settings(self, **overrides: Any) -> ClientConfiguration:
@@ -132,7 +143,9 @@ class SparkClusterOptions:
             help="Metadata service URI. Default: from --bookie-conf, else BOOKKEEPER_URI, else the other settings.",
         ),
     ] = None
-    bookie_conf: Annotated[Path | None, typer.Option("--bookie-conf", metavar="FILE", help=CONF_HELP)] = None
+    bookie_conf: Annotated[
+        Path | None, typer.Option("--bookie-conf", "--profile", metavar="FILE", help=CLIENT_HELP)
+    ] = None
 
     @cached_property
     def cluster(self) -> ClusterOptions:

@@ -12,7 +12,7 @@ import typer
 from .. import Namespace, TopicError
 from ..errors import IncorrectParameterError, LockError, NotOwnerError
 from ..namespace.tools.management import topic_subscribers
-from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, main_settings, topic_acls
+from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, main_settings, visible_acls
 from ..runtime import Runtime
 from ..topics.catalog import MAX_REPLICAS
 from ..topics.configs import checked_configs, config_warnings
@@ -155,10 +155,11 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
 
     async def details(namespace: Namespace, _: Runtime) -> tuple[Usage, list[Setting], dict[str, Any]]:
         await note_open_transactions(namespace, name)
+        acls = await visible_acls(namespace, name)
         more = {
             "effective_configs": await namespace.topics.configs(name),
             "subscribers": list(await topic_subscribers(namespace, name)),
-            "acls": [dict(zip(ACL_COLUMNS, each, strict=True)) for each in await topic_acls(namespace, name)],
+            "acls": acls and [dict(zip(ACL_COLUMNS, each, strict=True)) for each in acls],
         }
         return await _usage(namespace, topic), await main_settings(namespace, topic), more
 
@@ -171,7 +172,9 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     print_line("; ".join(filter(None, [title, _configs_text(topic), space_text(usage)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     print_table("Configurations", Setting._fields, settings)
-    if more["acls"]:
+    if more["acls"] is None:
+        print_line("This profile's role may not read the ACLs.")
+    elif more["acls"]:
         print_table("ACLs", ACL_COLUMNS, [list(each.values()) for each in more["acls"]])
     if more["subscribers"]:
         print_line(f"Subscribers: {one_line(', '.join(more['subscribers']))}")

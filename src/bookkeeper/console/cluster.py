@@ -1,16 +1,22 @@
-"""The Cluster and Bookies views. They use only what the monitor has read, so they also work during an outage."""
+"""The Cluster, Machines and Bookies views. They show what the monitor has read, so they also work during an outage."""
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from ..doctor.findings import Finding, Severity, by_severity
+from ..doctor.snapshot import Snapshot
+from ..errors import NamespaceNotBoundError
 from ..metadata import configured_service_uri
+from ..topics.members import read_brokers
 from ..types import BookieId
 from ..version import __version__
 from .monitor import BookieMetrics, Monitor
+from .streams import Streams, part
 from .traffic import combine
 
 
@@ -80,6 +86,30 @@ def overview(monitor: Monitor) -> dict[str, Any]:
         "repair": repair,
         "history": list(monitor.history),
         **bookies(monitor),
+    }
+
+
+async def machines(monitor: Monitor, streams: Streams) -> dict[str, Any]:
+    async def brokers() -> list[dict[str, Any]]:
+        found = []
+        for where in streams.allowed:
+            with suppress(NamespaceNotBoundError):
+                nodes = await read_brokers(await streams.open(where))
+                for node in sorted(nodes.values()):
+                    listeners = [f"{name}://{at}" for name, at in node.endpoints.items()]
+                    found.append({"id": node.id, "namespace": where, "listeners": listeners})
+        return found
+
+    snapshot = monitor.snapshot or Snapshot()
+    members, hosted = snapshot.members, defaultdict(list)
+    for bookie, machine in snapshot.machines.items():
+        hosted[machine].append({"id": bookie, "state": monitor.state(bookie)})
+    return {
+        "machines": [
+            {"name": name, "demoted": name == snapshot.demoted, "bookies": hosted[name]} for name in sorted(hosted)
+        ],
+        "voters": [{"address": each, "error": members.failures.get(each)} for each in members.addresses],
+        "brokers": await part(brokers()),
     }
 
 

@@ -13,6 +13,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ..administration.admin import Admin, connect_admin
@@ -27,7 +28,9 @@ from ..errors import BookKeeperError, CorruptMetadata, ServiceUnavailable
 from ..http_api.metrics.store import StoreMonitor
 from ..metadata.api import BookieServiceInfo
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.uri import gateway_port
 from ..runtime import Runtime, TaskScope, guarded
+from ..security.access import REFUSAL_PREFIX
 from ..types import BookieId
 from . import traffic
 from .ledger_index import LedgerIndex, terms_of
@@ -121,9 +124,11 @@ class Monitor:
     @property
     def store_error(self) -> str:
         """Why the metadata store cannot be read; empty if it can."""
+        if REFUSAL_PREFIX in (error := self.errors.get("cluster", "")):  # it was revoked, or has expired
+            return error
         if self._admin is not None and not self._store.connected:
             return f"no connection for {math.ceil(self._store.outage_seconds)} s"
-        return self.errors.get("cluster", "")
+        return error
 
     @property
     def available(self) -> frozenset[BookieId]:
@@ -194,7 +199,7 @@ class Monitor:
 
     async def _scrape_one(self, services: dict[BookieId, BookieServiceInfo], bookie: BookieId) -> BookieMetrics:
         try:
-            page = await self._scraper.fetch(metrics_endpoint(self.config, services, bookie))
+            page = await self._fetch(services, bookie)
         except ScrapeError as error:
             return BookieMetrics(error=str(error))
         sample = traffic.parse(page, self.runtime.now())
@@ -202,6 +207,16 @@ class Monitor:
             return BookieMetrics(error="it exports no request metrics; on a Java bookie, set statsProviderClass")
         before = self.metrics.get(bookie, BookieMetrics()).sample
         return BookieMetrics(sample, traffic.rates(before, sample) if before else {})
+
+    async def _fetch(self, services: dict[BookieId, BookieServiceInfo], bookie: BookieId) -> str:
+        """On a cluster with join files, ask the bookie's node unless the settings reach the bookie's HTTP API."""
+        config, rpc = self.config, services[bookie].bookie_rpc()
+        if not (rpc and self.snapshot and self.snapshot.members.is_run_by_nodes):
+            return await self._scraper.fetch(metrics_endpoint(config, services, bookie))
+        if not config.profileFile:
+            with suppress(ScrapeError):
+                return await self._scraper.fetch(metrics_endpoint(config, services, bookie))
+        return await self._scraper.fetch_through_gateway(rpc, gateway_port(self.snapshot.members.addresses[0]))
 
     async def _count(self) -> None:
         admin = await self.admin()

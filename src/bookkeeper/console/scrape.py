@@ -1,4 +1,4 @@
-"""Fetches `/metrics` from bookies, with the cluster's TLS settings and read-only token.
+"""Fetches `/metrics` from bookies, with the cluster's TLS settings and read-only token, or with a profile.
 
 An admin token is never sent, redirects are not followed, and a console that is configured for TLS never uses plaintext.
 """
@@ -55,14 +55,19 @@ class Scraper:
         self._client = HttpClient(runtime, config, TIMEOUT_SECONDS)
         self._credentials = Authenticator(runtime, config)
 
-    async def fetch(self, endpoint: Endpoint) -> str:
+    async def fetch_through_gateway(self, rpc: Endpoint, port: int) -> str:
+        """Return a bookie's metrics page from the gateway of its node. Raises `ScrapeError`."""
+        return await self.fetch(Endpoint("gateway", rpc.host, port, "https"), f"?bookie={rpc.port}")
+
+    async def fetch(self, endpoint: Endpoint, query: str = "") -> str:
         """Return a bookie's metrics page. Raises `ScrapeError`."""
         token = self._credentials.read_only_token() if endpoint.id == "httpserver" else None
         try:
-            status, page = await self._client.request(endpoint, "GET", "/metrics", token)
+            status, page = await self._client.request(endpoint, "GET", f"/metrics{query}", token)
         except HttpError as error:
             raise ScrapeError(str(error)) from None
         if status != 200:
             url = f"{endpoint.protocol}://{authority(endpoint)}/metrics"
-            raise ScrapeError(f"{url}: status {status}; {_REMEDIES.get(status, 'see its log')}")
+            remedy = "see its node's log, and upgrade it from 0.6.0" if query else _REMEDIES.get(status, "see its log")
+            raise ScrapeError(f"{url}: status {status}; {remedy}")
         return page

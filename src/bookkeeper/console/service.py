@@ -1,4 +1,4 @@
-"""The console's HTTP server: static files, which are public, and JSON, which needs the HTTP API's credentials."""
+"""The console's HTTP server: static files, which are public, and JSON, which needs credentials."""
 
 from __future__ import annotations
 
@@ -15,10 +15,14 @@ from ..config import ServerConfiguration
 from ..errors import BookKeeperError, InvalidStreamNameError, NamespaceNotBoundError, NoSuchLedger, StreamNotFoundError
 from ..runtime import Runtime
 from ..topics.errors import GroupNotFoundError, TopicNotFoundError
+from ..types import is_loopback
 from ..web.messages import JSON, BadBodyError, Handler, Reply, Request
+from ..web.routes import Routes
 from ..web.security import secured_server
+from ..web.server import AdminServer
 from . import cluster, ledgers
 from .monitor import Monitor
+from .sign_in import SignIn
 from .streams import Streams
 from .topics import TopicViews
 
@@ -54,6 +58,8 @@ class ConsoleOptions:
     interval: float = 5.0
     registry: Mapping[str, str] | None = None
     """The settings of a schema registry's client."""
+    on_address: Callable[[str], None] | None = None
+    """If set, a one-time secret replaces the `httpServer*` settings. This gets the next address after each use."""
 
 
 @asynccontextmanager
@@ -66,15 +72,27 @@ async def serve_console(runtime: Runtime, config: ServerConfiguration, options: 
         content = (files(__package__) / "static" / name).read_bytes()
         public[path] = _constant(Reply(200, content, f"{kind}; charset=utf-8", headers=HEADERS))
     api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in _views(monitor, streams, options).items()}
-    server = secured_server(runtime, config, options.host, {**public, **api}, public)
+    sign_in = None
+
+    def address() -> str:
+        host = runtime.hostname() if options.host in ("", "0.0.0.0", "::") else options.host
+        scheme = "https" if config.httpServerTlsEnable and not sign_in else "http"
+        query = f"?secret={sign_in.secret}" if sign_in else ""
+        return f"{scheme}://{f'[{host}]' if ':' in host else host}:{server.port}/{query}"
+
+    if (show := options.on_address) is not None:
+        assert is_loopback(options.host), "the secret is not encrypted"
+        sign_in = SignIn(runtime, lambda: show(address()))
+        public["/"] = sign_in.entrance(public["/"])
+        server = AdminServer(runtime, Routes({**public, **api}, [options.host], sign_in, public, loopback=True))
+    else:
+        server = secured_server(runtime, config, options.host, {**public, **api}, public)
     async with AsyncExitStack() as held:
         for part in (monitor, streams, server):
             held.push_async_callback(part.close)
         await server.start(options.host, options.port, remedy="choose another --host or --port")
         monitor.start()
-        host = runtime.hostname() if options.host in ("", "0.0.0.0", "::") else options.host
-        scheme = "https" if config.httpServerTlsEnable else "http"
-        yield f"{scheme}://{f'[{host}]' if ':' in host else host}:{server.port}/"
+        yield address()
 
 
 def _views(monitor: Monitor, streams: Streams, options: ConsoleOptions) -> dict[str, View]:
@@ -84,10 +102,14 @@ def _views(monitor: Monitor, streams: Streams, options: ConsoleOptions) -> dict[
     async def bookies(_request: Request) -> dict[str, Any]:
         return cluster.bookies(monitor)
 
+    async def machines(_request: Request) -> dict[str, Any]:
+        return await cluster.machines(monitor, streams)
+
     topics = TopicViews(monitor, streams, options.registry)
     return {
         "cluster": overview,
         "bookies": bookies,
+        "machines": machines,
         "ledgers": partial(ledgers.search, monitor),
         "ledger": partial(ledgers.detail, monitor),
         "streams": streams.search,

@@ -145,6 +145,9 @@ class Streams:
         where = request.parameters.get("namespace") or self.allowed[0]
         if where not in self.allowed:
             raise BadBodyError("unknown namespace; add it to the console with --namespace")
+        return await self.open(where)
+
+    async def open(self, where: str) -> Namespace:
         client = (await self._monitor.admin()).client
         async with self._opening:
             if where not in self._opened:

@@ -6,6 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 
+UNCHECKED = "streams-unchecked"
+"""The name of the finding for a check that did not run."""
+
+NEEDS_ROLE = "to include this, use a profile with the role read or full"
+
 
 class Severity(IntEnum):
     """The urgency of a finding. A higher value is more urgent."""

@@ -22,9 +22,12 @@ from ..metadata.members import HasMembers
 from ..metadata.observations import Observations, demoted_in
 from ..metadata.profile_list import StoredProfiles
 from ..metadata.rebalance_status import read_status
+from ..metadata.records.store import RoleRefused
 from ..metadata.restores import RestoreRecords
 from ..metadata.space import HasQuota
+from ..metadata.uri import gateway_port
 from ..types import BookieId
+from .gateways import failing_gateways
 from .misplacement import Misplacement
 from .replicas import replicas_left
 from .snapshot import LedgerStats, Probe, Snapshot
@@ -57,7 +60,10 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     if isinstance(driver, HasMembers) and isinstance(driver, HasQuota):
         snapshot.members, snapshot.space = await asyncio.gather(driver.check_members(), driver.check_space())
         snapshot.cas = await read_ca_statuses(driver)
-        snapshot.profiles = await StoredProfiles(driver.tree, await cluster_directory(driver)).read()
+        try:
+            snapshot.profiles = await StoredProfiles(driver.tree, await cluster_directory(driver)).read()
+        except RoleRefused as error:
+            snapshot.refusal = str(error)
     snapshot.writable = (await driver.discovery.list(Mode.WRITABLE)).value
     snapshot.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     snapshot.cookies = (await driver.discovery.list_all()).value
@@ -83,6 +89,9 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     for bookie in snapshot.bookies:
         with suppress(NoSuchBookie, CorruptMetadata):
             snapshot.services[bookie] = await driver.discovery.info(bookie)
+    if snapshot.members.is_run_by_nodes:
+        port = gateway_port(snapshot.members.addresses[0])
+        snapshot.gateways = await failing_gateways(client, port, snapshot.services.values())
     return snapshot
 
 

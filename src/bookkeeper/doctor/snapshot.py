@@ -137,6 +137,10 @@ class Snapshot:
     """For each bookie that is down because it waits for a disk: why each failed directory is not substituted."""
     lagging: dict[BookieId, SlowReport] = field(default_factory=dict)
     """The bookies that a client has recently found too slow for its writers."""
+    gateways: dict[str, str] = field(default_factory=dict)
+    """Why each failing gateway of a running node cannot be used, by address."""
+    refusal: str = ""
+    """Why the profiles could not be read."""
     demoted: str | None = None
     """The machine that most others find slow."""
     auditor: BookieId | None = None

@@ -12,6 +12,8 @@ class Members:
 
     is_run_by_nodes: bool = field(default=False, kw_only=True)
     """Whether nodes with join files manage the members."""
+    addresses: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
+    """The addresses that were checked. If nodes manage the members, these are the voters."""
     voters: int | None = None
     """The number of voting members, or None if it is unknown."""
     failures: dict[str, str] = field(default_factory=dict)
@@ -37,6 +39,9 @@ class HasMembers(Protocol):
 @runtime_checkable
 class HasNodes(Protocol):
     """A metadata driver whose store may be run by nodes with join files. Calls raise `MetadataError`."""
+
+    async def is_run_by_nodes(self) -> bool:
+        """Return whether this is such a cluster, whether or not its nodes run."""
 
     async def running_nodes(self) -> dict[str, int]:
         """Return the format level of each running node, by machine."""

@@ -180,3 +180,22 @@ def configured_service_uri(settings: UriSettings) -> str:
             )
         manager = found
     return f"zk+{manager}://{settings.zkServers.replace(',', ';')}{settings.zkLedgersRootPath}"
+
+
+ETCD_PORT = 2379
+
+GATEWAY_OFFSET = 2
+"""A revocable profile connects this many ports above an etcd member's address, to the gateway of its node."""
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and port of an etcd member's address."""
+    host, port = address, str(ETCD_PORT)
+    if ":" in host and not host.endswith("]"):
+        host, _, port = host.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def gateway_port(member: str) -> int:
+    """Return the port of every machine's gateway in a cluster with join files, given any member's address."""
+    return split_address(member)[1] + GATEWAY_OFFSET

@@ -19,6 +19,9 @@ from .addresses import Address, Addresses, address_of, merged
 URI_HOSTS = 5
 """The most machines in a URI. A client must find a voter among them within one timeout."""
 
+SCOPE = "/ledgers"
+"""The prefix of the cluster's keys in etcd."""
+
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 
@@ -71,7 +74,7 @@ class JoinFile:
 
     def uri_of(self, hosts: Iterable[str]) -> str:
         members = [f"{self.address_of(host)}:{self.etcd_port}" for host in hosts]
-        return f"etcd://{';'.join(members[:URI_HOSTS])}/ledgers"
+        return f"etcd://{';'.join(members[:URI_HOSTS])}{SCOPE}"
 
     def peer_url(self, address: str) -> str:
         return f"https://{address}:{self.etcd_port + 1}"

@@ -143,6 +143,8 @@ class _JoinedSupervisor(NodeSupervisor):
         self._keeper.is_ready = lambda: all(each.is_ready for each in self.bookies)
         self._keeper.instance = instance_of(runtime, plan.directory.path)
         self._keeper.on_round = self._end_round
+        interface, certificates = loopback_address(node.join.address), str(node.certificates.path)
+        self._gateway = Gateway(runtime, certificates, interface, node.join.etcd_port, self.status.bookie_metrics)
 
     def members(self) -> Sequence[Member]:
         member = self._node.member
@@ -151,15 +153,18 @@ class _JoinedSupervisor(NodeSupervisor):
 
     def metrics(self) -> str:
         view = self._keeper.view
-        return f"# TYPE etcd_serving_voters gauge\netcd_serving_voters {view.serving_voters if view else 0}\n"
+        gauges = {"etcd_serving_voters": view.serving_voters if view else 0, "gateway_up": not self._gateway.problem}
+        return "".join(f"# TYPE {name} gauge\n{name} {value:d}\n" for name, value in gauges.items())
+
+    def warnings(self) -> Sequence[str]:
+        return [f"gateway: {self._gateway.problem}"] if self._gateway.problem else []
 
     async def run(self) -> int:
         node, keeper = self._node, self._keeper
         space = SpaceKeeper(self._runtime, keeper, Registry(self._runtime, node.join, self._plan.config))
-        revocations = Revocations(self._plan.directory.path, certs := node.certificates.path)
-        gateway = Gateway(self._runtime, str(certs), loopback_address(node.join.address), node.join.etcd_port)
+        revocations = Revocations(self._plan.directory.path, node.certificates.path)
         self._tasks.spawn(revocations.keep(keeper.host, self._connect), name="revocations")
-        self._tasks.spawn(gateway.run(), name="gateway")
+        self._tasks.spawn(self._gateway.run(), name="gateway")
         self._tasks.spawn(keeper.run(), name="etcd")
         self._tasks.spawn(space.run(), name="space")
         self._tasks.spawn(self._obey(), name="state")

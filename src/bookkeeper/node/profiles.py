@@ -125,10 +125,12 @@ class Profiles:
     async def _stored(self) -> StoredProfiles:
         return StoredProfiles(self._cluster.driver.tree, await cluster_directory(self._cluster.driver))
 
-    async def _is_upgraded(self) -> bool:
+    async def _allows(self, feature: Feature) -> bool:
         driver = self._cluster.driver
-        level = await read_format_level(driver.tree, await cluster_directory(driver))
-        is_allowed = Feature.PROFILE_ROLES.suits_format(level)
+        return feature.suits_format(await read_format_level(driver.tree, await cluster_directory(driver)))
+
+    async def _is_upgraded(self) -> bool:
+        is_allowed = await self._allows(Feature.PROFILE_ROLES)
         return is_allowed or bool(await (await self._stored()).read())  # a restore can lower the level
 
     async def create_native(
@@ -162,6 +164,11 @@ class Profiles:
             raise UnsafeOperationError("the list of profiles is full: remove replaced files with `revoke --earlier`")
         last = known.newest().get(name) if inherits else None
         role = role or (last.role if last else Role.FULL)
+        is_first_writer = role == Role.WRITE and all(each.role != role for each in known.certificates)
+        if is_first_writer and not await self._allows(Feature.WRITER_ROLE):
+            raise UnsafeOperationError(
+                f"release 0.6.0 lacks the role write: upgrade all nodes and clients, and run `{UPGRADE_COMMAND}`"
+            )
         if seconds is None and last and last.expires_ms:
             seconds = max(1, round((last.expires_ms - last.issued_ms) / 1000))
         issued_ms = known.next_time(name, self._cluster.runtime.wall_ms())

@@ -52,7 +52,7 @@ async def run_node(
     await check_clients(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
     supervisor = (supervise or NodeSupervisor)(runtime, plan, address, members)
-    server = Status(runtime, plan.config, supervisor.members, supervisor.metrics).server(options.status_host)
+    server = supervisor.status.server(options.status_host)
     try:
         await server.start(options.status_host, options.status_port, "pass another --status-address")
         for line in describe(plan, address, supervisor.members()):
@@ -101,6 +101,7 @@ class NodeSupervisor(Supervisor):
 
     def __init__(self, runtime: Runtime, plan: Plan, address: str, members: Sequence[Member]) -> None:
         super().__init__([member.child for member in members], plan.options.hang_seconds)
+        self.status = Status(runtime, plan.config, self.members, self.metrics, self.warnings)
         self._members = members
         self._runtime = runtime
         self._plan = plan
@@ -116,6 +117,10 @@ class NodeSupervisor(Supervisor):
     def metrics(self) -> str:
         """Return the metrics of the node itself."""
         return ""
+
+    def warnings(self) -> Sequence[str]:
+        """Return the problems that must not take the node out of service."""
+        return ()
 
     async def run(self) -> int:
         tasks = TaskScope(self._runtime, "node")

@@ -16,7 +16,7 @@ from ..runtime import Runtime
 from ..web.auth import Authenticator
 from ..web.client import HttpClient, HttpError, get_from_child
 from ..web.messages import Reply, Request, text
-from ..web.routes import Routes
+from ..web.routes import NOT_FOUND, Routes
 from ..web.security import secured_server
 from ..web.server import AdminServer
 
@@ -54,7 +54,10 @@ class Status:
         config: ServerConfiguration,
         members: Callable[[], Sequence[Member]],
         own_metrics: Callable[[], str] = str,
+        warnings: Callable[[], Sequence[str]] = tuple,
     ) -> None:
+        """`warnings` returns the problems that leave the node ready."""
+        self._warnings = warnings
         self._runtime = runtime
         self._config = config
         self._members = members
@@ -81,7 +84,18 @@ class Status:
 
     async def _ready(self, _request: Request) -> Reply:
         problems = [each for each in await asyncio.gather(*map(self._problem, self._members())) if each]
-        return text("".join(f"{each}\n" for each in problems), 503) if problems else text("OK\n")
+        lines = *(problems or ["OK"]), *self._warnings()
+        return text("".join(f"{each}\n" for each in lines), 503 if problems else 200)
+
+    async def bookie_metrics(self, port: str) -> Reply:
+        """Respond with the metrics of the bookie at a port."""
+        for member in self._members():
+            if member.child.is_bookie and str(member.child.label) == port:
+                try:
+                    return Reply(200, (await self._get(member, "/metrics", PROBE_SECONDS)).encode(), METRICS)
+                except HttpError as error:
+                    return text(f"the bookie {error}\n", 503)
+        return NOT_FOUND
 
     async def _problem(self, member: Member) -> str | None:
         if member.obstacle:

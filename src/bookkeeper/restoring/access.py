@@ -21,6 +21,8 @@ from .report import Notes
 
 Key = tuple[Any, ...]
 
+CAUTION = "if an administrator did so, unless it was revoked since"
+
 
 class _Row(NamedTuple):
     exists: bool
@@ -46,7 +48,7 @@ def _changed_rows(
 async def restore_acls(
     namespace: Streams, labels: Sequence[Label], baseline: Baseline, notes: Notes, *, grants: bool
 ) -> None:
-    """Without `grants`, only take access away, because a later revocation may have no receipt."""
+    """Without `grants`, only take access away, because a receipt may be missing or forged."""
 
     def revokes(key: Key, exists: bool) -> bool:
         return exists == (Acl.from_codes(*key).permission_type is Permission.DENY)
@@ -64,7 +66,7 @@ async def restore_acls(
         subject = f"the ACLs of {acl.principal} in {namespace.path}"
         if not (grants or acl in revoked):
             right = f"{acl.operation.label} on {acl.resource_type.label} {acl.resource_name}"
-            notes.doubts.add(f"{subject} were given {right} after the backup: repeat that unless it was revoked since")
+            notes.doubts.add(f"{subject} were given {right} after the backup: repeat that {CAUTION}")
         elif row.committed:
             notes.repeated.add(f"changed {subject}")
         else:

@@ -32,6 +32,7 @@ from ..errors import (
     Unsupported,
 )
 from ..metadata.api import MetadataDriver, Versioned
+from ..metadata.members import HasNodes
 from ..metadata.restores import UNREPORTED_REMEDY, RestoreRecords
 from ..metadata.roll_forward import BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.tree import Check
@@ -213,8 +214,9 @@ class _Attempt:
         await gather_bounded(self._keep_receipt, [each for each in own if each.decision], STREAMS_AT_ONCE)
         with notes.unless_damaged(f"the default settings of {path}"):
             await restore_defaults(namespace.context, own, baseline, notes)
+        grants = not (self._may_lack_decisions(labels) or await self._may_have_writers())
         with notes.unless_damaged(f"the ACLs of {path}"):  # brokers grant nothing from a damaged list
-            await restore_acls(namespace, own, baseline, notes, grants=not self._may_lack_decisions(labels))
+            await restore_acls(namespace, own, baseline, notes, grants=grants)
         with notes.unless_damaged(f"the users of {path}"):
             await restore_users(namespace, own, baseline, notes)
         return await topics.restore(notes)
@@ -235,6 +237,12 @@ class _Attempt:
             return True
         recent = (each for each in labels if each.ledger_id >= baseline.first_id and not each.decision)
         return any(each.stamp is None for one in recent for each in one.streams) or ledgers.may_have_lost_ledgers
+
+    async def _may_have_writers(self) -> bool:
+        """Return whether a profile with the role `write` could have made receipts. The restored store cannot tell
+        whether there was one, because both the upgrade and the profile may be newer than the backup."""
+        driver = self._client.context.driver.unwrapped
+        return isinstance(driver, HasNodes) and await driver.is_run_by_nodes()
 
     def _may_lack_receipts(self) -> bool:
         age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)

@@ -37,12 +37,14 @@ class Role(StrEnum):
     """The rights of a native profile."""
 
     FULL = "full"
+    WRITE = "write"
     READ = "read"
     METRICS = "metrics"
 
 
 ACCESS: Mapping[str, str] = {
     Role.FULL: "full access",
+    Role.WRITE: "access to read and change all data",
     Role.READ: "read-only access to all data",
     Role.METRICS: "access to metrics only",
 }

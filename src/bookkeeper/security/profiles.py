@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import logging
 import os
+import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..config import StoreSettings
 from ..errors import ConfigurationError
@@ -54,6 +55,27 @@ def kafka_profile(stem: Path, servers: str, user: str, password: str, ca: bytes)
         Path(f"{stem}.librdkafka.properties"): _lines(librdkafka | {"ssl.ca.location": str(ca_file.absolute())}),
         ca_file: ca,
     }
+
+
+def kafka_arguments(path: ProfilePath) -> dict[str, Any]:
+    """Return the keyword arguments with which a client of aiokafka or kafka-python uses a Kafka profile.
+
+    `path` is the profile's `NAME.librdkafka.json`. Raises `ConfigurationError`.
+    """
+    try:
+        settings = json.loads(read_text(Path(path)))
+        return {
+            "bootstrap_servers": settings["bootstrap.servers"].split(","),
+            "security_protocol": settings["security.protocol"],
+            "sasl_mechanism": settings["sasl.mechanism"],
+            "sasl_plain_username": settings["sasl.username"],
+            "sasl_plain_password": settings["sasl.password"],
+            "ssl_context": ssl.create_default_context(cadata=settings["ssl.ca.pem"]),
+        }
+    except (ValueError, LookupError, TypeError, AttributeError, ssl.SSLError):  # a cause could quote the password
+        raise ConfigurationError(
+            f"{path} is not a Kafka profile: use the NAME.librdkafka.json of `bookkeeper profile create NAME --kafka`"
+        ) from None
 
 
 def _lines(settings: dict[str, str]) -> bytes:

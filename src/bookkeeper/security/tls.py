@@ -182,6 +182,15 @@ async def rejection(client: TlsContext, host: str, port: int, timeout: float) ->
     return None
 
 
+async def handshake_failure(client: TlsContext, host: str, port: int, timeout: float) -> str:
+    """Return why a client gets no certificate that it accepts from a server, or an empty string."""
+    try:
+        await _presented(client, host, port, timeout)
+    except (OSError, UnicodeError) as error:
+        return describe(error) if str(error) else "no response"
+    return ""
+
+
 async def _presented(client: TlsContext, host: str, port: int, timeout: float) -> dict[str, str]:
     """Return the fields of a server's certificate. Raises `OSError`."""
     async with asyncio.timeout(timeout) as limit:

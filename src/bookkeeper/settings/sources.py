@@ -29,6 +29,8 @@ class SettingsSources:
         name = conf or os.environ.get("BOOKIE_CONF")
         self.path = Path(name) if name else None
         self.text = read_text(self.path) if self.path else ""
+        if self.text.lstrip().startswith("{") and '"bootstrap.servers"' in self.text:
+            raise ConfigurationError(f"{self.path} is a Kafka profile: commands need a native one, NAME.profile")
         file = Properties(os.environ).parse(self.text, self.path)
         self.file = file.values()
         if self.path and PROFILE_HEADER in self.text:

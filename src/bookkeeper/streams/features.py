@@ -42,6 +42,7 @@ class Feature(Enum):
     DECISION_RECEIPTS = "a receipt for every client's decisions", 0, 2
     SWEEPING = "removing records that release 0.5.0 relies on", 0, 2
     PROFILE_ROLES = "roles and revocation of native profiles", 0, 2
+    WRITER_ROLE = "the role write", 0, 3
     MOVING_MACHINES = "a new address for a machine", 0, 2
 
     def __init__(self, text: str, broker_level: int, format_level: int) -> None:

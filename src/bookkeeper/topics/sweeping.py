@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from ..metadata.records.store import RoleRefused
 from ..streams.operations import Streams
 from .catalog import Topics
 from .upgrade import lists_of
@@ -19,4 +22,5 @@ class ListSweeper:
         await self._topics._declare_factors({})
         await self._topics.growths.prune(self._topics.stored)
         for each in self._lists if upgraded else ():
-            await each.drop_empty_parts()
+            with suppress(RoleRefused):  # the nodes sweep the lists that this client may not read
+                await each.drop_empty_parts()

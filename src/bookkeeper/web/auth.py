@@ -15,7 +15,7 @@ from dataclasses import replace
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Runtime
-from ..security.access import NOT_READY, Admission, Role
+from ..security.access import ACCESS, NOT_READY, Admission, Role
 from .messages import Reply, Request, text
 
 log = logging.getLogger(__name__)
@@ -118,7 +118,7 @@ def profile_refusal(admission: Admission, request: Request) -> Reply | None:
         return None
     if reason := admission.refusal(holder):
         return text(f"{reason}\n", 503 if reason == NOT_READY else 403)
-    if holder.role == Role.FULL or (holder.role, request.method, request.path) == (Role.METRICS, "GET", "/metrics"):
+    if holder.role == Role.FULL or (holder.role in ACCESS and (request.method, request.path) == ("GET", "/metrics")):
         return None
     return text(holder.cannot(f"{request.method} {request.path}\n"), 403)
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
+from typing import Protocol
 
 from ..errors import NoSuchLedger, NoSuchLedgerOnMetadataError
-from .auth import Authenticator
 from .browsers import is_cross_site, refusal
 from .messages import BadBodyError, Handler, Reply, Request, text
 
@@ -27,6 +27,13 @@ NOT_FOUND = Reply(
 FAILED = text("Internal Server Error", 500)
 
 
+class Authentication(Protocol):
+    """Checks the credentials of requests."""
+
+    def refusal(self, request: Request, *, needs_admin: bool) -> Reply | None:
+        """Return the response to a request that is not allowed, else None."""
+
+
 class Routes:
     """Checks each request's origin and credentials, and dispatches it by path."""
 
@@ -34,7 +41,7 @@ class Routes:
         self,
         handlers: Mapping[str, Handler],
         allowed_hosts: Collection[str] = (),
-        authenticator: Authenticator | None = None,
+        authenticator: Authentication | None = None,
         public: Collection[str] = PROBES,
         *,
         loopback: bool = False,

@@ -23,7 +23,8 @@ WITHOUT_COMMAND = {
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
     "etcd-cannot-run", "broker-certificate",  # tests/deploy/test_machines.py follows their advice
-    "etcd-alarm",
+    "etcd-alarm", "not-permitted",
+    "gateway-down", "http-tokens",  # tests/integration/test_ways_in.py follows their advice
     "demoted-machine",  # tests/simulation/test_slow_machines.py follows its advice
     "lagging-bookies",  # tests/simulation/test_slow_bookies.py follows its advice
     "security-settings-ignored",  # tests/integration/test_node.py follows its advice

@@ -131,6 +131,8 @@ def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Snapshot
     return replace(SOUND, writable=names, cookies=names, bookies=bookies, ledgers=ledgers)
 
 
+WITH_TOKEN = {"httpServerEnabled": True, "httpServerHost": "0.0.0.0", "httpServerReadOnlyTokenPath": "read.token"}
+
 CASES: dict[str, tuple[Snapshot, Severity]] = {
     "not-initialised": (Snapshot(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
@@ -209,6 +211,16 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "ca-replacement": (replace(SOUND, cas={"b0": CaStatus("f0", False)}), Severity.NOTE),
     "etcd-one-member": (replace(SOUND, members=Members(1, is_run_by_nodes=True)), Severity.WARNING),
     "etcd-cannot-run": (replace(SOUND, members=Members(3, unfit={"host3": "no etcd"})), Severity.WARNING),
+    "gateway-down": (replace(SOUND, gateways={"host3:2381": "no response"}), Severity.WARNING),
+    "not-permitted": (replace(SOUND, refusal="the profile app has the role write"), Severity.NOTE),
+    "http-tokens": (
+        replace(
+            SOUND,
+            members=Members(3, is_run_by_nodes=True),
+            services={A: registration(ServerConfiguration(**WITH_TOKEN), "a", 1, "")},
+        ),
+        Severity.WARNING,
+    ),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

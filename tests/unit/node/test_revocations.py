@@ -158,7 +158,7 @@ async def test_the_gateway_relays_large_messages_and_evicts_the_greediest_profil
     (certs / REVOKED_FILE).write_bytes(REVOKED.encode(Revoked({})))
     (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(certs / "tls.key")
     other = await asyncio.start_server(echo, HOST, port + 2)
-    gateway = server.Gateway(RealRuntime(), str(certs), HOST, port)
+    gateway = server.Gateway(RealRuntime(), str(certs), HOST, port, None)
     async with await asyncio.start_server(echo, HOST, port, ssl=tls), running(gateway.run()):
         await until(lambda: f"until port {port + 2} is free" in caplog.text)
         other.close()

@@ -128,3 +128,11 @@ def test_a_final_star_is_a_prefix_unless_it_stands_alone():
         "Prefixed a",
         "Literal b",
     ]
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"bootstrap.servers": "a:1"}', "sasl.password=hidden"])
+def test_another_file_is_no_kafka_profile(tmp_path, text):
+    (path := tmp_path / "shop.json").write_text(text)
+    with pytest.raises(ConfigurationError, match="is not a Kafka profile") as raised:
+        bookkeeper.kafka_arguments(path)
+    assert "hidden" not in str(raised.value)

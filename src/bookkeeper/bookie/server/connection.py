@@ -80,7 +80,7 @@ class Connection(asyncio.Protocol):
     name: str
 
     def __init__(self, server: Server, holder: Holder | None = None) -> None:
-        self.may_write = holder is None or holder.role == Role.FULL
+        self.may_write = holder is None or holder.role in (Role.FULL, Role.WRITE)
         self._server, self.holder = server, holder
         self._limits, self._scheduler = server.limits, server.scheduler
         self._runtime = server.context.runtime

@@ -182,7 +182,7 @@ class Handshake(HandshakeStream):
         """Wait for a node that has not caught up, until the handshake times out. A denial would not be retried."""
         while (reason := self._shared.admission.refusal(holder)) == NOT_READY:  # noqa: ASYNC110  (it is a file)
             await asyncio.sleep(CATCH_UP_SECONDS)
-        if reason or holder.role not in (Role.FULL, Role.READ):
+        if reason or holder.role not in (Role.FULL, Role.WRITE, Role.READ):
             await self._deny(reason or holder.cannot("use bookies"))
 
     async def _wants_tls(self) -> bool:

@@ -29,7 +29,7 @@ from ..session import Access, open_session
 from ..settings import ClusterOptions
 
 EXIT_UNREACHABLE = EXIT_USAGE
-"""The exit code if the cluster cannot be inspected."""
+"""The exit code if the cluster cannot be inspected completely."""
 
 DiskFullOption = Annotated[
     float,
@@ -72,7 +72,7 @@ def doctor(
     """Diagnose a cluster and suggest remedies. Read-only.
 
     Checks the metadata store, every bookie, the metadata of every ledger, and topics and consumer groups. Exits with 0
-    if no action is needed, 1 if action is needed, and 2 if the cluster could not be inspected.
+    if no action is needed, 1 if action is needed, and 2 if the cluster could not be inspected completely.
     """
 
     async def diagnose(runtime: Runtime, access: Access) -> Diagnosis:
@@ -95,7 +95,7 @@ def doctor(
     else:
         _show(diagnosis)
     if not diagnosis.healthy:
-        raise typer.Exit(EXIT_ERROR if diagnosis.initialised else EXIT_UNREACHABLE)
+        raise typer.Exit(EXIT_ERROR if diagnosis.complete else EXIT_UNREACHABLE)
 
 
 def _lacks_cluster(error: BaseException | None) -> bool:

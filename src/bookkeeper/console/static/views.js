@@ -109,6 +109,27 @@ function repairCard({ repair, ledgers }) {
     h("dl", Object.entries(facts).map(([name, value]) => [h("dt", name), h("dd", value)])));
 }
 
+// --- machines ---
+
+function machines(data) {
+  return [
+    h("h1", "Machines"),
+    card(counted(data.machines.length, "machine"), "", table(data.machines, [
+      ["Machine", (m) => [h("b", m.name), " ", m.demoted && badge("warning", "demoted")]],
+      ["Bookies", (m) => h("div.chips", m.bookies.map(({ id, state }) => badge(state, `${id} ${state}`)))],
+    ], "No machines are known.")),
+    data.voters.length > 0 && card("Voters of etcd", "", table(data.voters, [
+      ["Address", (v) => h("b", v.address)],
+      ["State", (v) => (v.error ? [badge("down"), " ", v.error] : badge("ok", "serving")), "payload"],
+    ])),
+    card("Running brokers", "", part(data.brokers, (brokers) => table(brokers, [
+      ["Broker", (b) => h("b", String(b.id))],
+      ["Namespace", (b) => b.namespace],
+      ["Listeners", (b) => b.listeners.join(", "), "payload"],
+    ], "No broker runs."))),
+  ];
+}
+
 // --- bookies ---
 
 const diskTone = (space) => (space.full ? "danger" : used(space) >= 0.9 ? "warning" : "");
@@ -377,6 +398,7 @@ const space = (data, parameters) => [
 
 export const VIEWS = {
   cluster: { tab: "cluster", render: cluster },
+  machines: { tab: "machines", render: machines },
   bookies: { tab: "bookies", render: bookies },
   ledgers: { tab: "ledgers", render: ledgers, controls: ledgerSearch },
   ledger: { tab: "ledgers", render: ledger },

@@ -27,6 +27,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.silent_bookies,
     bookies.handshake_failed,
     settings.ignored_security,
+    settings.http_tokens,
     bookies.certificate_expiry,
     tls.etcd_certificate_expiry,
     tls.etcd_plaintext_peers,
@@ -57,6 +58,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     members.etcd_one_member,
     members.etcd_two_members,
     members.etcd_cannot_run,
+    members.gateway_down,
     clocks.clock_skew,
     clocks.time_unknown,
     backups.backup_overdue,
@@ -75,6 +77,7 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     ledgers.open_ledgers,
     bookies.health_check_disabled,
     backups.no_backup,
+    settings.not_permitted,
 )
 """All checks, in the order in which findings of equal severity are reported."""
 

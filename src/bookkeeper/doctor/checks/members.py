@@ -41,6 +41,18 @@ def etcd_cannot_run(snapshot: Snapshot) -> Finding | None:
     )
 
 
+def gateway_down(snapshot: Snapshot) -> Finding | None:
+    if not (failing := snapshot.gateways):
+        return None
+    return Finding(
+        "gateway-down",
+        Severity.WARNING,
+        "; ".join(f"native profiles cannot use the gateway at {at} ({reason})" for at, reason in failing.items()),
+        "open that port in the firewall, or stop the other program that listens on it. The node takes the port as soon "
+        "as it is free, and its bookies and broker keep serving meanwhile",
+    )
+
+
 def etcd_one_member(snapshot: Snapshot) -> Finding | None:
     if not (snapshot.members.is_run_by_nodes and snapshot.members.voters == 1):
         return None

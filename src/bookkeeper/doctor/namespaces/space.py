@@ -7,13 +7,14 @@ from contextlib import suppress
 from ... import open_namespace
 from ...bookie.host.disk_report import ENTRY_LOGS
 from ...client.client import BookKeeper
-from ...errors import BookKeeperError, ConfigurationError, text_of
+from ...errors import BookKeeperError, ConfigurationError
 from ...streams.names.discovery import find_namespaces
 from ...topics.usage import Usage, namespace_usage
 from ...units import human_bytes
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, Snapshot
 from ..wording import examples
+from .attempts import unchecked
 from .holders import holders
 
 NAMESPACE_SECONDS = 60.0
@@ -48,7 +49,7 @@ async def space_findings(client: BookKeeper, snapshot: Snapshot) -> list[Finding
     try:
         usages = await cluster_usage(client, NAMESPACE_SECONDS)
     except BookKeeperError as error:
-        return [Finding("streams-unchecked", Severity.NOTE, f"the sizes of the streams are unknown: {text_of(error)}")]
+        return [unchecked("the sizes of the streams", error)]
     severity = Severity.WARNING if urgent else Severity.NOTE
     found = _unreclaimed(snapshot, usages, severity) if usages else []
     if sum(each.total for each in usages) >= LEAST_SHARE * min(disks):

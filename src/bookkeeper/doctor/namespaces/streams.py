@@ -8,7 +8,14 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from ... import Namespace, StreamEmptyError, open_namespace
 from ...client.client import BookKeeper
-from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, text_of
+from ...errors import (
+    BookKeeperError,
+    ConfigurationError,
+    MetadataError,
+    NoSuchLedgerOnMetadataError,
+    NotFoundError,
+    StreamMetadataError,
+)
 from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.names.discovery import find_namespaces
 from ...streams.names.windows import NEWEST
@@ -18,60 +25,80 @@ from ...streams.stream import Stream
 from ...topics.catalog import Topics
 from ..findings import Finding, Severity
 from ..wording import counted, examples
+from .attempts import TIMEOUT_SECONDS, attempt
 from .certificates import certificate_findings
 from .orphans import orphan_findings
 from .topics import topic_findings, whole_lists
 
-TIMEOUT_SECONDS = 60.0
-
 
 async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: bool) -> list[Finding]:
     """Check the namespaces in the cluster's metadata store for topic problems, and lost or invisible records."""
-    found: list[Finding] = []
-    try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            for path in await find_namespaces(client.context.driver.tree):
-                try:
-                    namespace = await open_namespace(path, client=client)
-                except ConfigurationError:
-                    continue  # it belongs to another cluster
-                async with namespace:
-                    found += await topic_findings(namespace, max_lag)
-                    found += await certificate_findings(namespace)
-                    found += await orphan_findings(namespace)
-                    if open_ledgers and (stuck := await _stuck(namespace)):
-                        found.append(_hidden_records(path, stuck))
-                    if lacking := await _streams_where(namespace, _lacks_ledger):
-                        found.append(_missing_ledgers(path, lacking))
-                    if gaps := await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace)):
-                        found.append(_missing_last_records(path, gaps))
-                    found += await _merging_disabled(namespace)
-                    found += await whole_lists(namespace)
-    except (BookKeeperError, TimeoutError) as error:
-        found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
-    return found
+
+    async def check_all() -> list[Finding]:
+        async with asyncio.timeout(10 * TIMEOUT_SECONDS):
+            paths = await find_namespaces(client.context.driver.tree)
+        return [each for path in paths for each in await attempt(f"the namespace {path}", check(path), None)]
+
+    async def check(path: str) -> list[Finding]:
+        try:
+            namespace = await asyncio.wait_for(open_namespace(path, client=client), TIMEOUT_SECONDS)
+        except ConfigurationError:
+            return []  # it belongs to another cluster
+        async with namespace:
+            return await _namespace_findings(namespace, max_lag, open_ledgers)
+
+    return await attempt("the streams", check_all(), None)
+
+
+async def _namespace_findings(namespace: Namespace, max_lag: int, open_ledgers: bool) -> list[Finding]:
+    path = namespace.path
+
+    async def report(finding: Callable[[str, Sequence[str]], Finding], names: Awaitable[list[str]]) -> list[Finding]:
+        return [finding(path, found)] if (found := await names) else []
+
+    async def gaps() -> list[str]:
+        return await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace))
+
+    found = await attempt(f"the topics in {path}", topic_findings(namespace, max_lag), None)
+    found += await attempt(f"the certificates of the brokers in {path}", certificate_findings(namespace))
+    found += await attempt(f"the orphaned ledgers of {path}", orphan_findings(namespace))
+    found += await attempt(f"the lists of {path}", whole_lists(namespace))
+    # These grow with the number of streams, so they limit the time for each stream instead.
+    if open_ledgers:
+        found += await attempt(f"the writers in {path}", report(_hidden_records, _stuck(namespace)), None)
+    lacking = _streams_where(namespace, _lacks_ledger)
+    found += await attempt(f"the open segments in {path}", report(_missing_ledgers, lacking), None)
+    found += await attempt(f"the compacted partitions in {path}", report(_missing_last_records, gaps()), None)
+    return found + await attempt(f"the merging of segments in {path}", _merging_disabled(namespace), None)
 
 
 async def _streams_where(
     namespace: Namespace, holds: Callable[[Stream], Awaitable[object]], names: Sequence[str] | None = None
 ) -> list[str]:
+    """Return the streams for which `holds` is true. If there are none, raises the first error of a stream."""
+
     async def check(name: str) -> object:
-        return await holds(await Stream.load(namespace.context, name))
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return await holds(await Stream.load(namespace.context, name))
 
     if names is None:
         federated = namespace.context.federation is not None
         names = [] if federated else [name async for name in namespace.list(recursive=True)]
-    found = []
+    found, errors = [], []
     for start in range(0, len(names), RECOVERED_AT_ONCE):
         some = names[start : start + RECOVERED_AT_ONCE]
         results = await asyncio.gather(*map(check, some), return_exceptions=True)
         for name, result in zip(some, results, strict=True):
-            if isinstance(result, BookKeeperError):
-                continue  # other findings report the outage behind an error
-            if isinstance(result, BaseException):
+            if isinstance(result, MetadataError | StreamMetadataError) and not isinstance(result, NotFoundError):
+                errors.append(result)
+            elif isinstance(result, BookKeeperError):
+                continue  # the stream is gone, or other findings report the failure of its bookies
+            elif isinstance(result, BaseException):
                 raise result
-            if result:
+            elif result:
                 found.append(name)
+    if errors and not found:
+        raise errors[0]
     return found
 
 

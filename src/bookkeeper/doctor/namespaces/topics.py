@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 
 from ... import Namespace
-from ...errors import BookKeeperError, text_of
+from ...metadata.records.store import RoleRefused
 from ...metadata.walking import gather_bounded
 from ...streams.stream import Stream
 from ...topics.acls import Acls, read_stored
@@ -22,6 +23,7 @@ from ...topics.topic import State as TopicState
 from ...topics.upgrade import lists_of
 from ..findings import Finding, Severity
 from ..wording import counted, examples
+from .attempts import attempt, unchecked
 from .serving import serving_findings
 
 LAG_TIMEOUT_SECONDS = 20.0
@@ -39,40 +41,44 @@ VISIBILITY_SECONDS = 1.0
 async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     """Check a namespace's topics and consumer groups. Raises `MetadataError`."""
     catalog, path = Topics(namespace), namespace.path
+    found = await attempt(f"the enforcement of ACLs in {path}", _unenforced_acls(namespace))
+    found += await attempt(f"the address ranges of ACLs in {path}", _unconfirmed_ranges(namespace))
     if not (topics := await catalog.stored()):
-        return [*await _unenforced_acls(namespace), *await _unconfirmed_ranges(namespace)]
+        return found
     brokers = await read_brokers(namespace)
     if brokers and any(topic.offline(brokers) for topic in topics.values()):
         await asyncio.sleep(ASSIGNMENT_SECONDS)
         topics, brokers = await catalog.stored(), await read_brokers(namespace)
-    found = [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
-    found += await serving_findings(namespace, topics, brokers)
-    found += await _oldest_transaction(namespace)
-    found += await _missing(namespace, catalog, topics.values())
-    found += await _shadows(namespace, topics.values())
-    found += await _unenforced_acls(namespace)
-    found += await _unconfirmed_ranges(namespace)
-    try:
-        async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
-            groups = await read_groups(namespace)
-            lags = await groups_lag(namespace, groups, failures := Failures())
-            found += _lagging(path, groups, lags, await uncommitted_offsets(namespace, groups, lags, failures), max_lag)
-            found += await _ahead(namespace, groups, lags)
-            found += await _behind_compaction(namespace, topics, lags)
-        if failures:
-            name, index = min(failures)
-            what = f"the lag of the consumer groups in {path} is unknown for partition {index} of {name}"
-            what += f" and {len(failures) - 1:,} others" * (len(failures) > 1)
-            found.append(Finding("streams-unchecked", Severity.NOTE, f"{what}: {text_of(failures[name, index])}"))
-    except (BookKeeperError, TimeoutError) as error:
-        what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
-        found.append(Finding("streams-unchecked", Severity.NOTE, what))
+    found += [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
+    found += await attempt(f"the brokers of {path}", serving_findings(namespace, topics, brokers))
+    found += await attempt(f"the transactions in {path}", _oldest_transaction(namespace))
+    found += await attempt(f"the partitions in {path}", _missing(namespace, catalog, topics.values()))
+    found += await attempt(f"the names of the topics in {path}", _shadows(namespace, topics.values()))
+    groups = _group_findings(namespace, topics, max_lag)
+    return found + await attempt(f"the lag of the consumer groups in {path}", groups, LAG_TIMEOUT_SECONDS)
+
+
+async def _group_findings(namespace: Namespace, topics: Mapping[str, Topic], max_lag: int) -> list[Finding]:
+    groups, path = await read_groups(namespace), namespace.path
+    lags = await groups_lag(namespace, groups, failures := Failures())
+    found = [*_lagging(path, groups, lags, await uncommitted_offsets(namespace, groups, lags, failures), max_lag)]
+    found += await _ahead(namespace, groups, lags)
+    found += await _behind_compaction(namespace, topics, lags)
+    if failures:
+        name, index = min(failures)
+        subject = f"the lag of the consumer groups in {path} for partition {index} of {name}"
+        found.append(
+            unchecked(subject + f" and {len(failures) - 1:,} others" * (len(failures) > 1), failures[name, index])
+        )
     return found
 
 
 async def whole_lists(namespace: Namespace) -> list[Finding]:
     """Report the lists that each change rewrites whole, because the cluster has not switched to the current formats."""
-    stored = {each.path: (await each.load())[1] for each in lists_of(namespace)}
+    stored = {}
+    for each in lists_of(namespace):
+        with suppress(RoleRefused):  # roles need the switch, which has converted all lists
+            stored[each.path] = (await each.load())[1]
     if not (sizes := {path: each.size for path, each in stored.items() if each.size and not each.split}):
         return []
     largest = max(sizes, key=sizes.__getitem__)

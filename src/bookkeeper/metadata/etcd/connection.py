@@ -21,6 +21,7 @@ from ...errors import ConfigurationError, MetadataError, RecordTooLarge, Service
 from ...runtime import Runtime, TaskScope
 from ...security.access import REFUSAL_PREFIX, Holder
 from ..records.store import RoleRefused, StoreRefused
+from ..uri import GATEWAY_OFFSET, gateway_port, split_address
 from .messages import AUTHENTICATE, Fields, Method
 
 if TYPE_CHECKING:
@@ -29,11 +30,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-DEFAULT_PORT = 2379
-
-GATEWAY_OFFSET = 2
-"""A revocable profile connects this many ports above a member's address, to the gateway of its node."""
 
 MAX_METRICS_BYTES = 4 << 20
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
@@ -150,7 +146,7 @@ class Connection:
             raise error
         if isinstance(error, GRPCError) and (refusal := self._refusal(error, host, write)):
             raise refusal
-        reason = f"etcd at {host}: {self._describe(error)}"
+        reason = f"{self._name(host)}: {self._describe(error)}"
         self._fail_over(channel, reason)
         if self._holder and (expiry := self._holder.expiry(self._runtime.wall_ms())):  # grpclib drops the TLS alert
             raise AccessDenied(expiry, maybe_applied=write and sent)
@@ -283,6 +279,9 @@ class Connection:
             return ServiceUnavailable(text)
         return None
 
+    def _name(self, host: str) -> str:
+        return f"etcd at {host}" + (f", through the gateway on port {gateway_port(host)}" if self._holder else "")
+
     def _describe(self, error: BaseException) -> str:
         if isinstance(error, GRPCError):
             if "no leader" in (text := error.message or error.status.name):
@@ -295,7 +294,7 @@ class Connection:
             return f"{text}; check that etcd is running and reachable from here"
         hint = "check etcdCaFile, etcdCertFile and etcdKeyFile" if self.tls else "check whether etcd requires TLS"
         if self.tls and self.tls.options.key_store and self.tls.options.key_store == self.tls.options.trust_store:
-            hint = "check the node; after a replacement of the cluster's CA, ask for a new profile"
+            hint = "check the node and who has its port; after a replacement of the cluster's CA, ask for a new profile"
         return f"{text} (if this persists, {hint})"
 
 
@@ -305,14 +304,6 @@ class _StaleToken(ServiceUnavailable):
 
 class _AuthenticationOff(ServiceUnavailable):
     """The etcd server has authentication disabled."""
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Return the host and port of a member's address."""
-    host, port = address, str(DEFAULT_PORT)
-    if ":" in host and not host.endswith("]"):
-        host, _, port = host.rpartition(":")
-    return host.strip("[]"), int(port)
 
 
 def _tls(conf: Mapping[str, Any]) -> TlsContext | None:

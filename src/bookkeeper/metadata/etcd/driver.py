@@ -21,7 +21,7 @@ from .keys import Keys
 from .locality import Locality
 from .members import PROBE_SECONDS, MemberProbe
 from .node_reports import read_unfit
-from .nodes import exclude_older_nodes, running_nodes
+from .nodes import exclude_older_nodes, is_run_by_nodes, running_nodes
 from .space import estimate_usage
 from .store import EtcdStore
 
@@ -91,7 +91,11 @@ class EtcdDriver(RecordDriver):
     async def check_members(self) -> Members:
         members = await self._members.check(self._link.pin.instance_id)
         unfit = await read_unfit(self._store.connection) if self._follower.is_following else {}
-        return replace(members, is_run_by_nodes=self._follower.is_following, unfit=unfit)
+        addresses = (*self._members.addresses,)
+        return replace(members, is_run_by_nodes=self._follower.is_following, addresses=addresses, unfit=unfit)
+
+    async def is_run_by_nodes(self) -> bool:
+        return await self._link.retry("nodes.find", partial(is_run_by_nodes, self._store.connection))
 
     async def running_nodes(self) -> dict[str, int]:
         return await self._link.retry("nodes.list", partial(running_nodes, self._store.connection))

@@ -13,7 +13,8 @@ from contextlib import suppress
 
 from ...errors import MetadataError
 from ...runtime import Runtime
-from .connection import Connection, split_address
+from ..uri import split_address
+from .connection import Connection
 from .messages import RANGE
 
 CHECK_SECONDS = 15.0

@@ -32,6 +32,11 @@ class MemberProbe:
         self._key = key
         self._connections: dict[str, Connection] = {}
 
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses of the last check."""
+        return sorted(self._connections)
+
     async def _open(self) -> dict[str, Connection]:
         hosts = await self._hosts()
         former = self._connections

@@ -33,7 +33,7 @@ _MESSAGES = {
     "Event": "kv=2:KeyValue",
     "WatchResponse": "watch_id=2:int64 created=3:bool canceled=4:bool cancel_reason=6:string events=11:Event[]",
     "Id": "id=1:int64",
-    "GrantRequest": "ttl=1:int64",
+    "GrantRequest": "ttl=1:int64 id=2:int64",
     "LeaseResponse": "id=2:int64 ttl=3:int64",
     "Empty": "",
     "Member": "id=1:uint64 name=2:string peer_urls=3:string[] client_urls=4:string[] is_learner=5:bool",

@@ -18,6 +18,10 @@ CLUSTER_KEY, PRESENT_PREFIX = b"/nodes/cluster", b"/nodes/present/"
 UPGRADED_VERSION = 2
 
 
+async def is_run_by_nodes(connection: Connection) -> bool:
+    return await _cluster_record(connection) is not None
+
+
 async def running_nodes(connection: Connection) -> dict[str, int]:
     """Return the format level of each running node. Release 0.5.0 reports none, which gives 0."""
     if await _cluster_record(connection) is None:

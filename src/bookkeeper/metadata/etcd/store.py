@@ -76,6 +76,8 @@ class _Call:
     needs_quorum: bool
     result: Any = None
     leased: bool = False
+    is_alone: bool = False
+    """Set once a profile's role has refused its batch, which may be due to another call."""
 
     def fail(self, error: Exception) -> None:
         if not self.future.done():
@@ -186,7 +188,8 @@ class EtcdStore(RecordStore):
                 await asyncio.sleep(0)
             if not queue.calls:  # another task has taken them
                 break
-            batch = [queue.calls.popleft() for _ in range(min(BATCH, len(queue.calls)))]
+            size = 1 if queue.calls[0].is_alone else min(BATCH, len(queue.calls))
+            batch = [queue.calls.popleft() for _ in range(size)]
             queue.busy += 1
             try:
                 queue.calls.extendleft(reversed(await self._run_batch(batch, write)))
@@ -194,6 +197,13 @@ class EtcdStore(RecordStore):
                 for call in batch:
                     call.fail(ServiceUnavailable("the metadata driver is closed", maybe_applied=write))
                 raise
+            except RoleRefused as error:
+                for call in reversed(batch):
+                    if size == 1:
+                        call.fail(error)
+                    elif not call.future.done():
+                        call.is_alone = True
+                        queue.calls.appendleft(call)
             except Exception as error:
                 # etcd cannot be read. Fail the waiting calls too, or each batch would add a timeout to their wait.
                 for call in (*batch, *queue.calls):
@@ -261,6 +271,8 @@ class EtcdStore(RecordStore):
         probe = self._runtime.call_later(PROBE_AFTER_SECONDS, self._start_probe)
         try:
             response = await self.connection.call(TXN, commit.request(revision, fence), write=True)
+        except RoleRefused:
+            raise
         except MetadataError as error:
             if isinstance(error, ServiceUnavailable) and error.maybe_applied and not isinstance(error, StoreRefused):
                 self._unsettled = fence

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
+from ...metadata.records.store import RoleRefused
 from ...topics.acls import AclFilter, PatternType, ResourceType
 from ...topics.config_table import MAX_LONG
 from ...topics.configs import COMPACTING, RETENTION, ROLLING
@@ -43,3 +45,10 @@ async def topic_acls(namespace: Namespace, name: str) -> list[tuple[str, ...]]:
         )
         for acl in await namespace.acls.list(applying)
     ]
+
+
+async def visible_acls(namespace: Namespace, name: str) -> list[tuple[str, ...]] | None:
+    """Like `topic_acls`, but return None if the profile's role may not read them."""
+    with suppress(RoleRefused):
+        return await topic_acls(namespace, name)
+    return None

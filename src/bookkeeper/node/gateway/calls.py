@@ -1,4 +1,4 @@
-"""Serves etcd's gRPC API to a profile with the role `read`, and gives a refused profile the reason.
+"""Serves etcd's gRPC API to profiles with the roles `read` and `write`, and gives a refused profile the reason.
 
 A request reaches etcd only after it was decoded, stripped of all fields that `messages` does not declare, and checked.
 That excludes comparing and sorting by value, which would reveal a secret without returning it.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -25,6 +26,7 @@ from ...metadata.etcd import messages
 from ...metadata.etcd.messages import Method
 from ...runtime import Runtime
 from ...security.access import Holder
+from .writer_rules import LEASE_BITS, PRIVATE, WriterRules
 
 METHODS = [each for each in vars(messages).values() if isinstance(each, Method)]
 """grpclib responds to any other method with UNIMPLEMENTED."""
@@ -42,6 +44,8 @@ MAX_PENDING_BYTES = 8 << 20
 """The most input that may be undecoded, because grpclib buffers a message of any size."""
 
 FRAMING_BYTES = 1024
+
+NEEDS_FULL = ": use a profile with the role full, or run this on one of the cluster's machines"
 
 Call = Stream[Any, Any]
 
@@ -86,6 +90,8 @@ class Calls:
 class ReaderCalls(Calls):
     """Passes the calls that only read to etcd."""
 
+    _hidden, _hidden_name = SECRET, "the credentials of users"
+
     def __init__(self, runtime: Runtime, holder: Holder, etcd: client.Channel) -> None:
         super().__init__(Status.PERMISSION_DENIED, holder.cannot("change the cluster's metadata"))
         self._runtime = runtime
@@ -106,11 +112,13 @@ class ReaderCalls(Calls):
     async def _respond(self, method: Method, request: Any) -> Any:
         match method:
             case messages.RANGE:
+                self._check_range(request)
                 _limit(request)
                 self._check_secrets(response := await self._forward(method, request))
                 return response
             case messages.TXN if _only_reads(request):
                 for each in request.success:
+                    self._check_range(each.range)
                     _limit(each.range)
                 for each in (response := await self._forward(method, request)).responses:
                     self._check_secrets(each.range)
@@ -128,10 +136,13 @@ class ReaderCalls(Calls):
                 return method.response()
         raise GRPCError(*self._refusal)
 
+    def _check_range(self, _span: Any, /) -> None:
+        """Raise `GRPCError` unless the profile may read or watch a key or a range."""
+
     def _check_secrets(self, found: Any) -> None:
         """Fail instead of omitting a value, or a reader's backup would silently lack the users."""
-        if any(each.value and SECRET.search(each.key) for each in found.kvs):
-            raise GRPCError(Status.PERMISSION_DENIED, self._holder.cannot("read the credentials of users"))
+        if any(each.value and self._hidden.search(each.key) for each in found.kvs):
+            raise GRPCError(Status.PERMISSION_DENIED, self._holder.cannot(f"read {self._hidden_name}"))
 
     @asynccontextmanager
     async def _open(self, method: Method) -> AsyncIterator[client.Stream[Any, Any]]:
@@ -159,6 +170,8 @@ class ReaderCalls(Calls):
         async def send_requests(send: Callable[[Any], Awaitable[None]]) -> None:
             with suppress(GRPCError, StreamTerminatedError, ProtocolError, H2Error):
                 while (request := await self._receive(call)) is not None:
+                    if request.HasField("create"):
+                        self._check_range(request.create)
                     await send(request)
 
         async with self._open(messages.WATCH) as stream:
@@ -172,6 +185,42 @@ class ReaderCalls(Calls):
             finally:
                 sending.cancel()
             raise ConnectionError("the watch stream has ended")
+
+
+class WriterCalls(ReaderCalls):
+    """Also passes the changes and leases that `WriterRules` allows."""
+
+    _hidden, _hidden_name = PRIVATE, f"or change credentials, ACLs or profiles{NEEDS_FULL}"
+
+    def __init__(self, runtime: Runtime, holder: Holder, etcd: client.Channel, scope: bytes) -> None:
+        super().__init__(runtime, holder, etcd)
+        self._refusal = Status.PERMISSION_DENIED, holder.cannot(f"administer the cluster{NEEDS_FULL}")
+        self._rules = WriterRules(scope, holder.name)
+
+    def _check_range(self, span: Any, /) -> None:
+        if not self._rules.covers(span):
+            raise GRPCError(*self._refusal)
+
+    async def _respond(self, method: Method, request: Any) -> Any:
+        match method:
+            case messages.TXN if not _only_reads(request):
+                if (key := self._rules.refused_key(request)) is not None:
+                    action = f"create namespaces or change the cluster's settings ({repr(key[:200])[1:]}){NEEDS_FULL}"
+                    raise GRPCError(Status.PERMISSION_DENIED, self._holder.cannot(action))
+            case messages.GRANT:
+                request.id = self._rules.lease(secrets.randbits(LEASE_BITS))
+            case messages.KEEP_ALIVE | messages.REVOKE:
+                if not self._rules.owns(request.id):
+                    return self._without_lease(method, request)
+            case _:
+                return await super()._respond(method, request)
+        return await self._forward(method, request)
+
+    def _without_lease(self, method: Method, request: Any) -> Any:
+        """Let a client whose profile was replaced by one of another role or name start a new session."""
+        if method is messages.REVOKE:
+            raise GRPCError(*self._refusal)
+        return method.response(id=request.id, ttl=0)
 
 
 def _only_reads(transaction: Any) -> bool:

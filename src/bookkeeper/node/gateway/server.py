@@ -6,13 +6,15 @@ import asyncio
 import logging
 import ssl
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn, cast
 
 from grpclib.const import Status
 
-from ...metadata.etcd.connection import GATEWAY_OFFSET, AbortingChannel, Connection
+from ...metadata.etcd.connection import AbortingChannel, Connection
+from ...metadata.uri import GATEWAY_OFFSET
 from ...runtime import Runtime, ServiceListener, TaskScope
 from ...security.access import NOT_READY, Admission, Holder, Role, holder_of, issuers_path
 from ...security.tls import TlsContext, TlsOptions
@@ -22,7 +24,8 @@ from ...web.auth import profile_refusal
 from ...web.connection import AdminConnection
 from ...web.messages import Reply, Request, text
 from ...web.routes import NOT_FOUND
-from .calls import Calls, ReaderCalls
+from ..join_file import SCOPE
+from .calls import Calls, ReaderCalls, WriterCalls
 from .relay import RelayEnd
 
 log = logging.getLogger(__name__)
@@ -38,9 +41,20 @@ PAGES = "/metrics", "/version", "/health"
 
 
 class Gateway:
-    """Serves the etcd at `etcd_port` of this machine. `interface` is its only address, or None for all."""
+    """Serves the etcd at `etcd_port` of this machine. `interface` is its only address, or None for all.
 
-    def __init__(self, runtime: Runtime, certificates: str, interface: str | None, etcd_port: int) -> None:
+    `bookie_metrics` responds with the metrics of the bookie at a port.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        certificates: str,
+        interface: str | None,
+        etcd_port: int,
+        bookie_metrics: Callable[[str], Awaitable[Reply]],
+    ) -> None:
+        self._bookie_metrics = bookie_metrics
         self._runtime = runtime
         self._interface = interface
         self._etcd = interface or "127.0.0.1", etcd_port
@@ -53,10 +67,13 @@ class Gateway:
         self._limit = min(MAX_CONNECTIONS, runtime.open_files_limit() // 3)
         self.clients: dict[_Client, None] = {}
         """Oldest first."""
+        self.problem = ""
+        """Why it does not listen."""
 
     async def run(self) -> NoReturn:
         logging.getLogger("grpclib.server").setLevel(logging.WARNING)  # it reports each watch that ends
         listener = await self._listen()
+        self.problem = ""
         try:
             while True:
                 await asyncio.sleep(CHECK_SECONDS)
@@ -69,14 +86,14 @@ class Gateway:
 
     async def _listen(self) -> ServiceListener:
         """Wait for the port, because the node's other servers do not need it."""
-        port, is_reported = self._etcd[1] + GATEWAY_OFFSET, False
+        port = self._etcd[1] + GATEWAY_OFFSET
         while True:
             try:
                 return await self._runtime.network.listen(self._interface, port, partial(_Client, self))
             except (OSError, OverflowError) as error:
-                if not is_reported:
-                    log.warning("native profiles cannot reach etcd here until port %d is free: %s", port, error)
-                is_reported = True
+                if not self.problem:
+                    self.problem = f"native profiles cannot reach etcd here until port {port} is free"
+                    log.warning("%s: %s", self.problem, error)
             await asyncio.sleep(CHECK_SECONDS)
 
     def _check_clients(self) -> None:
@@ -110,6 +127,9 @@ class Gateway:
             return Calls(Status.UNAVAILABLE if reason == NOT_READY else Status.UNAUTHENTICATED, reason or "")
         if holder.role == Role.READ:
             return ReaderCalls(self._runtime, holder, AbortingChannel(*self._etcd, ssl=self._etcd_context()))
+        if holder.role == Role.WRITE:
+            etcd = AbortingChannel(*self._etcd, ssl=self._etcd_context())
+            return WriterCalls(self._runtime, holder, etcd, SCOPE.encode())
         if holder.role != Role.FULL:
             return Calls(Status.PERMISSION_DENIED, holder.cannot("use the cluster's metadata"))
         self._tasks.spawn(self._connect((end := RelayEnd()).other), name="relay")
@@ -130,10 +150,14 @@ class Gateway:
             end.connection_lost(error)
 
     async def _page(self, request: Request) -> Reply:
-        if request.holder is None or request.method != "GET" or request.path not in PAGES:
+        if request.method != "GET" or request.path not in PAGES:
             return NOT_FOUND
         if refusal := profile_refusal(self._admission, request):
             return refusal
+        if request.path == "/metrics" and "bookie" in request.parameters:
+            return await self._bookie_metrics(request.parameters["bookie"])
+        if request.holder is None:
+            return NOT_FOUND
         settings = dict(zip(("etcdCaFile", "etcdCertFile", "etcdKeyFile"), self._files, strict=True))
         etcd = Connection(["{}:{}".format(*self._etcd)], self._runtime, settings, ETCD_SECONDS)
         head, _, body = (await etcd.page(request.path)).partition("\r\n\r\n")

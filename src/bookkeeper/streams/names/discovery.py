@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ...metadata.tree import Node, RecordTree
 from ...metadata.walking import AT_ONCE, concurrently
 from ..formats.binding import HEAD
-from .paths import IDENTIFIER
+from .paths import IDENTIFIER, KAFKA
 
 _CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
 
@@ -33,9 +33,14 @@ async def list_children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
 async def find_namespaces(tree: RecordTree) -> list[str]:
     """Search the metadata store for stream namespaces, and return their paths."""
     found, level = [], ["/"]
-    while level := [path for path in await list_children(tree, level) if not is_stream_root(path)]:
+    while level := [path for path in await list_children(tree, level) if not _is_private(path)]:
         found += [path for path, node in zip(level, await tree.get_many(level), strict=True) if is_bound(node)]
     return found
+
+
+def _is_private(path: str) -> bool:
+    """Return whether a record belongs to a stream, a namespace or the cluster. Some roles may not read those."""
+    return path.rpartition("/")[2] in (IDENTIFIER, KAFKA, ".profiles") or path == "/.restore"
 
 
 def is_stream_root(path: str) -> bool:

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 
+from ...metadata.records.store import RoleRefused
 from ...metadata.tree import (
     EphemeralNode,
     Listing,
@@ -112,6 +113,9 @@ class SharedReads(RecordTree):
     async def _send(self, group: _Group) -> None:
         try:
             batch = await self._tree.read_batch([*group.paths], [*group.directories], fresh=group.fresh)
+        except RoleRefused:  # it may concern only one caller, so each reads for itself
+            group.resolve(None)
+            return
         except Exception as error:
             group.resolve(error)
             return
