@@ -23,6 +23,7 @@ from bookkeeper.bookie.storage.engines import DB, java_class
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.etcd.local_server import LocalEtcd
+from bookkeeper.metadata.format_level import create_cluster
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
@@ -176,7 +177,7 @@ class Store:
     async def _initialise(self) -> None:
         async with connected(self.uri) as driver:
             if not await driver.admin.exists():
-                await driver.admin.init_new_cluster()
+                await create_cluster(driver)  # with this release's formats, as a user's new cluster has
 
     def requests(self) -> int:
         """Return the number of requests that ZooKeeper has received, including pings."""

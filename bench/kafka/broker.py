@@ -31,7 +31,7 @@ from ..run import Run
 from ..servers import Cluster, Process, http
 from . import topics
 from .idle_partitions import idle_partitions
-from .protocol import WORKLOADS, Endpoint, cluster_with_transactions, our_cluster
+from .protocol import WORKLOADS, Endpoint, our_cluster
 
 ACLS = 1000
 CLIENT = "User:ANONYMOUS"
@@ -182,7 +182,7 @@ def transactions_on_etcd(run: Run) -> None:
 
     etcd keeps between five and ten minutes of history, so its file can level off only after ten.
     """
-    cluster, minutes = cluster_with_transactions(run, "etcd"), run.options.minutes / ETCD_SAMPLES
+    cluster, minutes = our_cluster(run, store="etcd"), run.options.minutes / ETCD_SAMPLES
     _, servers = run.hold(cluster.broker())
     topics.create(servers, "transactions", TRANSACTION_PARTITIONS)
     work = Work(servers, "transactions", 100, 60 * minutes, False)

@@ -5,7 +5,6 @@ Our broker has three bookies and SQLite, and so has the baseline's. The servers'
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 from collections.abc import Sequence
@@ -14,13 +13,12 @@ from functools import partial
 from itertools import count, repeat
 
 from bookkeeper.broker import BrokerConfiguration
-from bookkeeper.metadata.format_level import mark_new_cluster
 
 from .. import meter
 from ..programs.kafka_client import KEYED_RATES
 from ..results import Figures
 from ..run import Run
-from ..servers import OURS, SMALL_CACHES, Cluster, System, connected
+from ..servers import OURS, SMALL_CACHES, Cluster, System
 from . import apache, topics
 
 FILLER_BYTES = 900_000
@@ -70,22 +68,10 @@ def our_cluster(run: Run, system: System = OURS, store: str = "sqlite") -> Clust
     return run.hold(Cluster(system, run.directory() / "cluster", store=store, **SMALL_CACHES))
 
 
-def cluster_with_transactions(run: Run, store: str = "sqlite", system: System = OURS) -> Cluster:
-    """Return a cluster with this release's formats. The others lack them, so that any baseline can use them."""
-
-    async def mark() -> None:
-        async with connected(cluster.uri) as driver:
-            await mark_new_cluster(driver)
-
-    cluster = our_cluster(run, system, store)
-    asyncio.run(mark())
-    return cluster
-
-
 def _ours(run: Run) -> dict[str, Endpoint]:
     found = {}
     for system in run.checkouts:
-        cluster = cluster_with_transactions(run, system=system)
+        cluster = our_cluster(run, system)
         broker, servers = run.hold(cluster.broker())
         pids, cached = [broker.pid, *cluster.pids], BrokerConfiguration().tail_cache_bytes
         found[system.name] = Endpoint(servers, pids, cached_bytes=cached, uri=cluster.uri)
