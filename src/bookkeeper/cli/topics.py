@@ -156,10 +156,10 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     async def details(namespace: Namespace, _: Runtime) -> tuple[Usage, list[Setting], dict[str, Any]]:
         await note_open_transactions(namespace, name)
         acls = await visible_acls(namespace, name)
-        more = {
+        more: dict[str, Any] = {
             "effective_configs": await namespace.topics.configs(name),
             "subscribers": list(await topic_subscribers(namespace, name)),
-            "acls": acls and [dict(zip(ACL_COLUMNS, each, strict=True)) for each in acls],
+            "acls": None if acls is None else [dict(zip(ACL_COLUMNS, each, strict=True)) for each in acls],
         }
         return await _usage(namespace, topic), await main_settings(namespace, topic), more
 
