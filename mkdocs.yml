@@ -94,6 +94,7 @@ nav:
   - Build applications:
       - docs/develop/web-service.md
       - docs/develop/transactions.md
+      - docs/develop/single-writer.md
       - docs/develop/state-machine.md
       - docs/develop/streams.md
       - docs/develop/keys-and-rows.md

@@ -151,7 +151,7 @@ NOT_RUN = {
     "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, spark demo, "
     "spark demo-pipeline",
     "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
-    "cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
+    "cluster install, cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
     "profile revoke",
     "it passes a join file, or creates an empty cluster": "prepare-container",
@@ -212,6 +212,7 @@ def page(name, case="", *, streams=CLUSTER, grows=None, **parameters):
 CONSOLE_ROWS = [
     Row("Console.start", lambda c, *_: console(c), streams=CLUSTER, grows=every_ledger("indexes, in the background,")),
     page("cluster"),
+    page("machines"),
     page("bookies"),
     page("ledgers"),
     page("ledger", id="0"),

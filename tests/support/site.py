@@ -57,7 +57,13 @@ API = {
     "api/client.md": Topic(
         "The client",
         "The asyncio API. See the [client guide](../docs/develop/ledgers.md) for usage.",
-        ("bookkeeper.connect", "bookkeeper.BookKeeper", "bookkeeper.BookieInfo", "bookkeeper.Opening"),
+        (
+            "bookkeeper.connect",
+            "bookkeeper.BookKeeper",
+            "bookkeeper.BookieInfo",
+            "bookkeeper.Opening",
+            "bookkeeper.kafka_arguments",
+        ),
     ),
     "api/ledgers.md": Topic(
         "Ledgers",
