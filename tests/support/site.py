@@ -57,13 +57,7 @@ API = {
     "api/client.md": Topic(
         "The client",
         "The asyncio API. See the [client guide](../docs/develop/ledgers.md) for usage.",
-        (
-            "bookkeeper.connect",
-            "bookkeeper.BookKeeper",
-            "bookkeeper.BookieInfo",
-            "bookkeeper.Opening",
-            "bookkeeper.kafka_arguments",
-        ),
+        ("bookkeeper.connect", "bookkeeper.BookKeeper", "bookkeeper.BookieInfo", "bookkeeper.Opening"),
     ),
     "api/ledgers.md": Topic(
         "Ledgers",
@@ -141,6 +135,7 @@ API = {
             *defined_in("topics"),
             *(f"bookkeeper.streams.topics.{name}" for name in bookkeeper.streams.topics.__all__),
             "bookkeeper.broker.Broker",
+            "bookkeeper.kafka_arguments",
         ),
     ),
     "api/testing.md": Topic(
