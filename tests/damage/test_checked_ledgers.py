@@ -33,6 +33,8 @@ async def check_for_gaps(machine):
         return None
     try:
         await Check(machine, bookie.parts)._compare_all()
+    except OSError:  # the check has met a damaged block of the index, which it must also do with the record
+        marked.add("unreadable")
     finally:
         await bookie.stop()
     return compared, marked
