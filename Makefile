@@ -171,10 +171,10 @@ test-changed: ci-setup ## the slower tests that concern your changes (BASE=main;
 	$(BIN)/python -m tests.ci --changed $(BASE) $(ARGS)
 
 .PHONY: test-all
-test-all: test test-standard ### the stages quick and standard of the gate (about 22 minutes; JDK)
+test-all: test test-standard ### the stages quick and standard of the gate (about 18 minutes; JDK)
 
 .PHONY: test-standard
-test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 18 minutes; JDK)
+test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 15 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage standard --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
 	$(COMPILED) $(PARALLEL) -m '$(TESTS)' --stage quick --stage standard -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
@@ -202,7 +202,7 @@ test-fast: setup ### unit tests that need no JDK
 	$(BIN)/pytest tests/unit tests/test_architecture.py tests/test_links.py tests/test_docs_site.py -m 'not slow and not long and not zookeeper'
 
 .PHONY: test-interop
-test-interop: jdk setup ### the gate's tests against Apache BookKeeper and Kafka (about 8 minutes; PEER_VERSION=4.17.3; JDK, Maven)
+test-interop: jdk setup ### the gate's tests against Apache BookKeeper and Kafka (about 11 minutes; PEER_VERSION=4.17.3; JDK, Maven)
 	$(COMPILED) $(PARALLEL) tests/interop tests/broker -m interop --stage interop
 
 .PHONY: test-interop-history
