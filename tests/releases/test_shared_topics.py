@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -137,18 +138,22 @@ async def check_nothing_is_left(ns):
 
 
 async def test_both_releases_change_the_same_topics_at_once(tmp_path, old, uri):
-    path, succeeded, written = "/shared-topics", [set(), set()], []
+    path, succeeded, written = "/shared-topics", [Counter(), Counter()], []
     async with (
         LocalCluster(RealRuntime(), tmp_path, 3, uri=uri),
         bookkeeper.connect(uri) as client,
         bookkeeper.open_namespace(path, client=client, create=True) as ns,
     ):
-        for turn in range(scaled(1, 10)):
+        for turn in range(20):
             for index, (done, records) in enumerate(await race(uri, path, [old, None, old, None], 4 * turn)):
                 succeeded[index % 2].update(done)
                 written += records
             await check_topics(ns, written)
-        assert all({"create", "grow", "configure", "write", "delete"} <= each for each in succeeded)
+            # In a single turn, a release can lose every race for one kind of change.
+            lacking = [{"create", "grow", "configure", "write", "delete"} - {*each} for each in succeeded]
+            if turn >= scaled(2, 10) and not any(lacking):
+                break
+        assert not any(lacking), succeeded
         await check_nothing_is_left(ns)
 
 

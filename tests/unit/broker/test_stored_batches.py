@@ -10,9 +10,10 @@ from bookkeeper.broker.encoding.batches import codec_of, compress
 from bookkeeper.metadata.format_level import raise_format_level
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats import kafka_batch
-from bookkeeper.streams.formats.columns import decode_columns
-from bookkeeper.streams.formats.entry import decode_entry, encode_batch_entry, holds_batch
+from bookkeeper.streams.formats.columns import KeyedSpans, decode_columns, split_keyed
+from bookkeeper.streams.formats.entry import decode_entry, encode_batch_entry, encode_entry, holds_batch
 from bookkeeper.streams.formats.kafka_batch import GZIP, LZ4, SNAPPY, ZSTD
+from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.formats.records import CONTROL, encode_record
 from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.streams.stream import Stream
@@ -26,13 +27,14 @@ from .test_partitions import delete_records
 CODECS = [0, GZIP, SNAPPY, LZ4, ZSTD]
 
 
-def random_records(rng, now_ms):
+def random_records(rng, now_ms, header_counts=(0, 0, 1, 3)):
     def text(most):
         return rng.choice([None, b"", rng.randbytes(rng.randrange(most)), b"x" * rng.randrange(most)])
 
     def record():
-        headers = tuple((rng.choice(["", "a", "é"]), text(20)) for _ in range(rng.choice([0, 0, 1, 3])))
-        return KafkaRecord(text(600), b"%d" % rng.randrange(40), now_ms - rng.randrange(5000), headers)
+        headers = tuple((rng.choice(["", "a", "é"]), text(20)) for _ in range(rng.choice(header_counts)))
+        key = b"%d" % rng.randrange(40) if any(header_counts) else text(300)
+        return KafkaRecord(text(600), key, now_ms - rng.randrange(5000), headers)
 
     return [record() for _ in range(rng.choice([1, 3, 12, 60]))]
 
@@ -58,17 +60,20 @@ async def native(k, name, *start):
 
 async def columns(k, name):
     found = decode_columns(await entries(k, f"{name}/0"), 0, enveloped=True)
-    return found.positions.tolist(), found.txids.tolist(), found.payloads.array().to_pylist()
+    found = found.where(found.positions % 7 != 3)
+    fields = [each.to_pylist() for each in (found.payloads.array(), *split_keyed(found.payloads))]
+    return found.positions.tolist(), found.txids.tolist(), *fields
 
 
+@pytest.mark.parametrize("header_counts", [(0,), (0, 0, 1, 3)], ids=["without headers", "with headers"])
 @pytest.mark.parametrize("codec", CODECS)
 @simulated(tail_cache_bytes=0)
-async def test_every_reader_gets_the_same_from_both_formats(k, codec):
+async def test_every_reader_gets_the_same_from_both_formats(k, codec, header_counts):
     rng, producer, sent = random.Random(codec), await k.producer_id(), []
     await k.create("whole")
     await k.create("converted", store_producer_batches=False)
     for number in range(24):
-        records = random_records(rng, k.now_ms())
+        records = random_records(rng, k.now_ms(), header_counts)
         identity = (producer, 0, len(sent)) if codec % 2 else (-1, -1, -1)
         batch = encode_batch(records, identity, codec, compress(codec, encode_records(records)))
         assert [await k.produce(batch, name) for name in ("whole", "converted")] == [len(sent)] * 2
@@ -210,3 +215,36 @@ def test_a_damaged_entry_is_reported_as_corrupt(codec):
         except CorruptEntryError:
             refused += 1
     assert refused > 100
+
+
+def test_columns_and_records_agree_on_damaged_entries_of_both_formats():
+    def by_records(entries):
+        found = [(entry, each) for entry, data in enumerate(entries) for each in decode_entry(data)]
+        return [(entry, each.slot, each.position, each.txid, each.payload) for entry, each in found if not each.flags]
+
+    def by_columns(entries):
+        *numbers, payloads = decode_columns(entries, 0, enveloped=True)
+        in_place.append(isinstance(payloads, KeyedSpans))
+        return [*zip(*(each.tolist() for each in numbers), payloads.array().to_pylist(), strict=True)]
+
+    def outcome(decode, entries):
+        try:
+            return decode(entries)
+        except CorruptEntryError:
+            return None
+
+    rng, in_place = random.Random(1), []
+    records = [KafkaRecord(b"v", b"k", 9), KafkaRecord(None, b"", 3), KafkaRecord(b"", None, 12)]
+    marker = encode_record(b"marker", 4, 7, CONTROL)
+    whole = encode_batch_entry(marker, encode_batch(records), len(encode_records(records)), 0)
+    payloads = encode_keyed(b"v", b"k", (), 5), encode_keyed(None, b""), encode_keyed(b"v")
+    ordinary = encode_entry(marker + b"".join(encode_record(each, 20, 11 + n) for n, each in enumerate(payloads)))
+    assert len(by_columns([whole, ordinary, encode_entry(marker)])) == 6
+    assert in_place == [True]
+    for _ in range(3000):
+        entries = [whole, ordinary, whole]
+        damaged = bytearray(entries[index := rng.randrange(3)])
+        damaged[rng.randrange(len(damaged))] = rng.choice([0, 1, 2, 4, 128, 255, rng.randrange(256)])
+        entries[index] = bytes(damaged)
+        assert outcome(by_columns, entries) == outcome(by_records, entries)
+    assert min(in_place.count(True), in_place.count(False)) > 20

@@ -42,13 +42,16 @@ def slice_of(first=(0, 0), stop=None, **fields):
 
 def rows(entries: Sequence[bytes], part: SegmentSlice, **options: str) -> list[dict[str, Any]]:
     """What Spark gets of these entries, all of one ledger."""
+    return [row for batch in batches(entries, part, **options) for row in batch.to_pylist()]
+
+
+def batches(entries, part, **options):
     parsed = StreamOptions.parse({"uri": URI, "stream": "s", **options}, streaming=True)
     offsets = np.cumsum([0, *map(len, entries)]).astype(np.int32)
     none = np.zeros(len(entries), np.int64)
     run = PackedRun(7, 0, none, none, offsets, list(map(memoryview, entries)), np.zeros((len(entries), 4), np.uint8))
     metadata = LedgerMetadata.__new__(LedgerMetadata)  # nobody looks at it here
-    maker = RecordBatches(parsed, {7: part})
-    return [row for batch in maker.batches([EntryRun(metadata, run, {})]) for row in batch.to_pylist()]
+    return RecordBatches(parsed, {7: part}).batches([EntryRun(metadata, run, {})])
 
 
 def by_objects(entries, part, **options):
@@ -116,6 +119,11 @@ def test_control_records_sets_and_gaps(body: bytes) -> None:
     entry = encode_entry(body)
     part = slice_of()
     assert rows([entry] * 2, part) == by_objects([entry] * 2, part)
+
+
+def test_the_size_of_a_batch_counts_uncompressed_bytes() -> None:
+    entries = [encode_entry(encode_record(bytes(100_000), 1, 1 + n), Compression.LZ4) for n in range(12)]
+    assert [each.num_rows for each in batches(entries, slice_of(), maxBatchBytes="250k")] == [3] * 4
 
 
 def test_entries_without_envelopes() -> None:

@@ -24,6 +24,7 @@ from pyspark.sql.types import (
 
 from ... import CorruptEntryError
 from ...streams.formats.columns import HEADERS, decode_block_columns, decode_columns
+from ...streams.formats.entry import uncompressed_size
 from ..errors import OptionError
 from ..options import check_columns
 from ..pieces import EntryRun
@@ -34,7 +35,7 @@ from .record_columns import Columns
 from .stream_options import StreamOptions
 
 DECODE_BYTES = 2 << 20
-"""The bytes of entries to decode in one call. Up to this size, joining entries costs less than another call."""
+"""The uncompressed bytes to decode in one call. Up to this size, joining entries costs less than another call."""
 
 _TIMESTAMP = pa.timestamp("us", tz="UTC")
 _HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
@@ -102,13 +103,14 @@ class RecordBatches:
         return gathered(self._parts(pieces), self._max_bytes, self._max_rows)
 
     def _parts(self, pieces: Iterable[EntryRun]) -> Iterator[tuple[pa.RecordBatch, int]]:
-        """Decode several entries at a time, and yield each Arrow batch of records with the size of its entries."""
+        """Decode several entries at a time, and yield each Arrow batch of records with their uncompressed size."""
         for piece in pieces:
             run, size = piece.run, 0
+            size_of = uncompressed_size if self._slices[run.ledger_id].segment.enveloped else len
             entries: list[memoryview] = []
             for entry, data in enumerate(run.entries(), run.first):
                 entries.append(data)
-                size += len(data)
+                size += size_of(data)
                 if size >= min(DECODE_BYTES, self._max_bytes) or entry == run.last:
                     batch = self._decode(run.ledger_id, entry + 1 - len(entries), entries)
                     if batch.num_rows:

@@ -8,24 +8,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate
-from typing import NamedTuple
+from itertools import accumulate, count, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from ..errors import CorruptEntryError
 from . import buffers
 from .blocks import decode_addresses
 from .buffers import Bytes, Int64s, Mask
-from .entry import open_entry
+from .entry import open_either, open_entry
+from .kafka_batch import Batch
 from .keyed import _KEY, _LONGEST_VARINT, _NO_VALUE, _TIME, MAGIC, decode_keyed
 from .kinds import FLAGS
 from .record_starts import record_starts
 from .records import HEADER_SIZE, SET, decode_records, encode_record, leading_control_size
+from .transcode import FieldTable
 from .visibility import Visibility
 
 FIELDS = np.dtype([("meta", ">i8"), ("txid", ">i8"), ("length", ">i4")])
+ROW = np.dtype(
+    [(name, "<i8") for name in ("txid", "time", "entry", "position")]
+    + [(name, "<i4") for name in ("slot", "flags", "key_at", "key_size", "value_at", "value_size")]
+)
+"""A row of a `FieldTable`."""
 HEADERS = pa.list_(pa.field("element", pa.struct([("key", pa.string()), ("value", pa.binary())])))
 
 
@@ -39,19 +47,47 @@ class Spans(NamedTuple):
     def array(self) -> pa.Array:
         return buffers.slices(*self)
 
+    def where(self, wanted: Mask) -> Spans:
+        return Spans(self.data, self.starts[wanted], self.ends[wanted])
+
+
+class KeyedSpans(NamedTuple):
+    """The fields of keyed records without headers. The flags of `kv1` tell which of them each record has."""
+
+    flags: npt.NDArray[Any]
+    times: Int64s
+    keys: Spans
+    values: Spans
+
+    def array(self) -> pa.Array:
+        """Return the payloads."""
+        found = self.columns()
+        return join_keyed(found.values, found.keys, found.times)
+
+    def where(self, wanted: Mask) -> KeyedSpans:
+        return KeyedSpans(self.flags[wanted], self.times[wanted], self.keys.where(wanted), self.values.where(wanted))
+
+    def columns(self) -> KeyedColumns:
+        timed, keyed, valued = self.flags & _TIME != 0, self.flags & _KEY != 0, self.flags & _NO_VALUE == 0
+        return KeyedColumns(
+            buffers.spread(self.values.where(valued).array(), valued),
+            buffers.spread(self.keys.where(keyed).array(), keyed),
+            pa.nulls(len(timed), HEADERS),
+            buffers.wrap(self.times, valid=timed),
+        )
+
 
 class RecordColumns(NamedTuple):
     entries: Int64s
     slots: Int64s
     positions: Int64s
     txids: Int64s
-    payloads: Spans
+    payloads: Spans | KeyedSpans
 
     def where(self, wanted: Mask) -> RecordColumns:
         if wanted.all():
             return self
-        data, starts, ends = self.payloads
-        payloads = Spans(data, starts[wanted], ends[wanted])
+        payloads = self.payloads.where(wanted)
         return RecordColumns(
             self.entries[wanted], self.slots[wanted], self.positions[wanted], self.txids[wanted], payloads
         )
@@ -68,7 +104,11 @@ class KeyedColumns(NamedTuple):
 
 def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, enveloped: bool) -> RecordColumns:
     """Decode the user records of consecutive entries, from entry id `first`, as columns. Raises `CorruptEntryError`."""
-    bodies = [open_entry(memoryview(entry)) for entry in entries] if enveloped else entries
+    opened = [open_either(memoryview(entry)) for entry in entries] if enveloped else entries
+    if Batch in map(type, opened):
+        with suppress(ValueError, OverflowError):  # the conversion below handles any record, and names any damage
+            return _locate_fields(opened, first)
+    bodies = [each.encoded() if isinstance(each, Batch) else each for each in opened]
     joined = b"".join(bodies)
     found, counted = record_starts(joined, list(accumulate(map(len, bodies))))
     if len(counted) < len(bodies):
@@ -91,6 +131,29 @@ def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, envelop
     )
 
 
+def _locate_fields(opened: Sequence[bytes | memoryview | Batch], first: int) -> RecordColumns:
+    """Decode entries of which some hold producers' batches, and leave the records where they are."""
+    bodies = [each.records if isinstance(each, Batch) else each for each in opened]
+    joined = b"".join(bodies)
+    table = FieldTable(joined)
+    for entry, each, (start, end) in zip(count(first), opened, pairwise(accumulate(map(len, bodies), initial=0))):
+        if isinstance(each, Batch):
+            each.check_count(table.add_batch(start, end, entry, 1 if each.marker else 0, *each[3:]))
+        else:
+            table.add_body(start, end, entry)
+    data, rows = np.frombuffer(joined, np.uint8), np.frombuffer(table.rows.getvalue(), ROW)
+    if not len(rows):
+        raise ValueError("no records")
+
+    def column(name: str) -> Int64s:
+        return rows[name].astype(np.int64)
+
+    keys, values = column("key_at"), column("value_at")
+    spans = Spans(data, keys, keys + rows["key_size"]), Spans(data, values, values + rows["value_size"])
+    payloads = KeyedSpans(column("flags"), column("time"), *spans)
+    return RecordColumns(column("entry"), column("slot"), column("position"), column("txid"), payloads)
+
+
 def decode_block_columns(blocks: Sequence[bytes | memoryview]) -> RecordColumns:
     """Decode compacted entries into columns, with the original entry and slot ids. Raises `CorruptEntryError`."""
     bodies = [open_entry(memoryview(block)) for block in blocks]
@@ -110,10 +173,10 @@ def _without_sets(body: bytes) -> bytes:
     return b"".join(encode_record(each.payload, each.txid, each.position, each.flags) for each in decode_records(body))
 
 
-def split_keyed(payloads: Spans) -> KeyedColumns:
+def split_keyed(payloads: Spans | KeyedSpans) -> KeyedColumns:
     """Split the payloads of a keyed stream into value, key, header and time columns. A malformed one is a value."""
     with suppress(ValueError, IndexError):
-        return _split_without_headers(payloads)
+        return (payloads if isinstance(payloads, KeyedSpans) else _split_without_headers(payloads)).columns()
     records = list(map(decode_keyed, payloads.array().to_pylist()))
     return KeyedColumns(
         pa.array([each.value for each in records], pa.binary()),
@@ -123,26 +186,23 @@ def split_keyed(payloads: Spans) -> KeyedColumns:
     )
 
 
-def _split_without_headers(payloads: Spans) -> KeyedColumns:
+def _split_without_headers(payloads: Spans) -> KeyedSpans:
     data, ends = payloads.data, payloads.ends
     heads, at = buffers.gather(data, payloads.starts, ">i4"), payloads.starts + 4
     if (heads & ~(_KEY | _TIME | _NO_VALUE) != int.from_bytes(MAGIC) << 8).any():
         raise ValueError("headers, or no kv1 framing")
     timed, keyed, valued = heads & _TIME != 0, heads & _KEY != 0, heads & _NO_VALUE == 0
-    times = buffers.wrap(buffers.gather(data, at[timed], ">i8").astype(np.int64))
+    times = np.zeros(len(at), np.int64)
+    times[timed] = buffers.gather(data, at[timed], ">i8")
     at += 8 * timed
-    lengths, starts = buffers.read_varints(data, at[keyed])
-    if (starts - at[keyed] > _LONGEST_VARINT).any():
+    keys = at.copy()
+    lengths, keys[keyed] = buffers.read_varints(data, at[keyed])
+    if (keys - at > _LONGEST_VARINT).any():
         raise ValueError("the length of a key is malformed")
-    at[keyed] = starts + lengths.view(np.int64)
+    at[keyed] = keys[keyed] + lengths.view(np.int64)
     if (at != ends)[~valued].any():
         raise ValueError("a tombstone has a value")
-    return KeyedColumns(
-        buffers.spread(buffers.slices(data, at[valued], ends[valued]), valued),
-        buffers.spread(buffers.slices(data, starts, at[keyed]), keyed),
-        pa.nulls(len(ends), HEADERS),
-        buffers.spread(times, timed),
-    )
+    return KeyedSpans(heads, times, Spans(data, keys, at), Spans(data, at, ends))
 
 
 def join_keyed(values: pa.Array, keys: pa.Array | None, times: pa.Array | None) -> pa.Array:

@@ -16,8 +16,8 @@ from __future__ import annotations
 from struct import Struct
 
 from ..errors import CorruptEntryError
-from . import kafka_batch
 from .codec import CODEC_BITS, Buffer, Compression, pack, unpack
+from .kafka_batch import Batch, open_batch
 from .records import decode_records
 from .stored import StoredRecords
 
@@ -53,11 +53,22 @@ def producer_codec(entry: bytes | memoryview) -> int:
     return entry[3] & 0x7
 
 
+def uncompressed_size(entry: bytes | memoryview) -> int:
+    """Return about the bytes of an enveloped entry's records, without checking or decompressing them."""
+    return max(len(entry), HEADER.unpack_from(entry)[2] if len(entry) >= HEADER_SIZE else 0)
+
+
 def open_entry(entry: Buffer) -> Buffer | bytes:
     """Return an entry's encoded records, without copying an uncompressed memoryview. Raises `CorruptEntryError`."""
+    opened = open_either(entry)
+    return opened.encoded() if isinstance(opened, Batch) else opened
+
+
+def open_either(entry: Buffer) -> Buffer | bytes | Batch:
+    """Like `open_entry`, but only decompress a producer's batch."""
     flags, size = _checked_header(entry)
     if flags & CODEC_BITS == KAFKA_BATCH:
-        return kafka_batch.convert(memoryview(entry)[HEADER_SIZE:], size)
+        return open_batch(memoryview(entry)[HEADER_SIZE:], size)
     return unpack(entry[HEADER_SIZE:], flags, size, 5)
 
 
@@ -83,7 +94,8 @@ def _checked_header(entry: bytes | memoryview) -> tuple[int, int]:
 
 def decode_entry(entry: bytes, *, enveloped: bool = True) -> StoredRecords:
     """Decode an entry's one or more records, expanding record sets. Raises `CorruptEntryError`."""
-    records = decode_records(bytes(open_entry(entry)) if enveloped else entry)
+    opened = open_either(entry) if enveloped else entry
+    records = opened.decoded() if isinstance(opened, Batch) else decode_records(opened)
     if not records:
         raise CorruptEntryError("an entry has no records", len(entry))
     return records

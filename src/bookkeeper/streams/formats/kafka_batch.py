@@ -10,12 +10,15 @@ The libraries for this are loaded at the first such entry.
 
 from __future__ import annotations
 
+from functools import cache
 from itertools import count
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
+from ...runtime.heap import unfilled_buffer
 from ..errors import CorruptEntryError
-from .records import HEADER, HEADER_SIZE, leading_control_size
+from .records import HEADER, HEADER_SIZE, decode_records, leading_control_size
+from .stored import StoredRecords
 
 BATCH_HEADER = 61
 """The bytes of a Kafka batch before its records."""
@@ -41,31 +44,79 @@ def locate(stored: bytes | memoryview) -> tuple[int, int, int]:
     return start, HEADER.unpack_from(stored)[0] >> 16, _FIELDS.unpack_from(stored, start)[2]
 
 
-def convert(stored: bytes | memoryview, size: int) -> bytes:
-    """Return the encoded records of a stored batch, after its marker if it has one. Raises `CorruptEntryError`."""
-    from .transcode import EntryBuilder
+class Batch(NamedTuple):
+    """A stored batch, decompressed."""
 
+    marker: bytes
+    """The encoded control record, or nothing if it has no payload."""
+    records: bytes | memoryview
+    expected: int
+    position: int
+    txid: int
+    base_time: int
+    same_time: bool
+
+    def encoded(self) -> bytes:
+        """Return the records of a stream, encoded, after the marker. Raises `CorruptEntryError`."""
+        builder = _transcode().EntryBuilder(True, self.position, self.txid, self.marker, 1 << 30)
+        try:
+            [(body, found)] = builder.convert(bytes(self.records), 0, 0, self.base_time, self.same_time)
+            self.check_count(found)
+        except (ValueError, OverflowError) as error:
+            raise _damaged(error) from None
+        return bytes(body)
+
+    def decoded(self) -> StoredRecords:
+        """Return the same records without encoding them in between."""
+        try:
+            txids, values = _transcode().keyed_payloads(bytes(self.records), self.txid, self.base_time, self.same_time)
+            self.check_count(len(values))
+        except (ValueError, OverflowError) as error:
+            raise _damaged(error) from None
+        first = self.position + 1
+        records = StoredRecords(range(len(values)), None, range(first, first + len(values)), txids, values)
+        return records.after(decode_records(self.marker)[0]) if self.marker else records
+
+    def check_count(self, found: int) -> None:
+        if found != self.expected:
+            raise ValueError(f"it has {found} records instead of {self.expected}")
+
+
+def open_batch(stored: memoryview, size: int) -> Batch:
+    """Decompress a stored batch whose records have `size` bytes. Raises `CorruptEntryError`."""
     start, position, expected = locate(stored)
     attributes, base_time, _ = _FIELDS.unpack_from(stored, start)
-    marker = bytes(stored[:start]) if start > HEADER_SIZE else b""
-    builder = EntryBuilder(True, position, HEADER.unpack_from(stored)[1], marker, 1 << 30)
     try:
-        records = _records(attributes & CODEC_BITS, memoryview(stored)[start + BATCH_HEADER :], size)
-        [(body, found)] = builder.convert(records, 0, 0, base_time, bool(attributes & LOG_APPEND_TIME))
+        records = _records(attributes & CODEC_BITS, stored[start + BATCH_HEADER :], size)
     except (ValueError, OverflowError) as error:
-        raise CorruptEntryError(f"a Kafka batch is damaged: {error}", start) from None
-    if (len(records), found) != (size, expected):
-        raise CorruptEntryError(f"a Kafka batch lacks some of its {expected} records or {size} bytes, or has more", 5)
-    return body
+        raise _damaged(error) from None
+    marker, txid = bytes(stored[:start]) if start > HEADER_SIZE else b"", HEADER.unpack_from(stored)[1]
+    return Batch(marker, records, expected, position, txid, base_time, bool(attributes & LOG_APPEND_TIME))
 
 
-def _records(codec: int, data: memoryview, size: int) -> bytes:
+@cache
+def _transcode() -> Any:
+    from . import transcode
+
+    return transcode
+
+
+def _damaged(error: Exception) -> CorruptEntryError:
+    return CorruptEntryError(f"a Kafka batch is damaged: {error}", HEADER_SIZE)
+
+
+def _records(codec: int, data: memoryview, size: int) -> bytes | memoryview:
     if not 0 <= size <= MAX_BYTES:
         raise ValueError(f"its records cannot have {size} bytes")
-    if not codec:
-        return bytes(data)
-    buffer = memoryview(bytearray(size))
-    return bytes(buffer[: decompress_into(codec, data, buffer)])
+    records: bytes | memoryview = data
+    if codec:
+        buffer = unfilled_buffer(size)
+        with buffer.getbuffer() as view:
+            filled = decompress_into(codec, data, view)
+        records = buffer.getvalue()[:filled]
+    if len(records) != size:
+        raise ValueError(f"its records have {len(records)} bytes instead of {size}")
+    return records
 
 
 def decompress_into(codec: int, data: memoryview, buffer: memoryview) -> int:

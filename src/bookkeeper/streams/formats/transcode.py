@@ -11,9 +11,9 @@ A stream record is a 20-byte header (spec streams §5.2) and a payload, which on
 
 from __future__ import annotations
 
-from typing import Final, final
+from typing import Any, Final, final
 
-from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be, write_i64_le
 from mypy_extensions import i32, i64, u8
 
 from .kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
@@ -65,7 +65,11 @@ class _Cursor:
         return value
 
     def signed(self) -> i64:
-        value = self.unsigned()
+        value: i64 = self.data[self.at] if self.at < self.end else 128
+        if value < 128:
+            self.at += 1
+        else:
+            value = self.unsigned()
         return (value >> 1) ^ -(value & 1)
 
     def skip(self, size: i64) -> i64:
@@ -179,6 +183,149 @@ def value_prefixes(data: bytes, start: int) -> set[bytes]:
 
 
 @final
+class _Records:
+    """Iterates over Kafka records: finds the fields of each, and encodes them as a payload. Raises `ValueError`.
+
+    With `same_time`, all records get the timestamp `base_time`.
+    """
+
+    def __init__(self, data: bytes, start: i64, base_time: i64, same_time: bool) -> None:
+        self.source = _Cursor(data, start)
+        self._base_time = base_time
+        self._same_time = same_time
+        self._headers = b""
+        self.flags: i64 = 0
+        """Those of `kv1`."""
+        self.time: i64 = 0
+        self.key_at: i64 = 0
+        self.key_size: i64 = 0
+        self.value_at: i64 = 0
+        self.value_size: i64 = 0
+
+    def advance(self) -> bool:
+        source = self.source
+        if source.at >= source.end:
+            return False
+        source.signed()
+        source.at += 1
+        delta = source.signed()
+        source.signed()
+        self.time = self._base_time if self._same_time else self._base_time + delta
+        key = source.signed()
+        self.key_size = max(key, 0)
+        self.key_at = source.skip(self.key_size)
+        value = source.signed()
+        self.value_size = max(value, 0)
+        self.value_at = source.skip(self.value_size)
+        count = source.signed()
+        if count:
+            self._headers = _headers_to_kv1(source, count)
+        flags: i64 = (_KEY if key >= 0 else 0) | (_HEADERS if count else 0) | (_NULL if value < 0 else 0)
+        self.flags = flags | _TIME
+        return True
+
+    def keyed_size(self) -> i64:
+        size: i64 = 12 + self.value_size
+        if self.flags & _KEY:
+            size += _varint_size(self.key_size) + self.key_size
+        return size + len(self._headers) if self.flags & _HEADERS else size
+
+    def write_keyed(self, out: BytesWriter) -> None:
+        write_i32_be(out, i32(_KV1 | self.flags))
+        write_i64_be(out, self.time)
+        if self.flags & _KEY:
+            write_varint(out, self.key_size)
+            out.write(self.source.data[self.key_at : self.key_at + self.key_size])
+        if self.flags & _HEADERS:
+            out.write(self._headers)
+        self.write_value(out)
+
+    def write_value(self, out: BytesWriter) -> None:
+        out.write(self.source.data[self.value_at : self.value_at + self.value_size])
+
+
+@final
+class FieldTable:
+    """Locates the fields of the user records in `data`, which holds both Kafka's records and those of a keyed stream.
+
+    `rows` gets a row for each, in the layout `columns.ROW`. Both methods raise `ValueError` for malformed input, and
+    for what a row cannot describe: headers, record sets, and payloads that `join_keyed` would not reproduce.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self.rows = BytesWriter()
+
+    def add_batch(
+        self, start: int, end: int, entry: int, slot: int, position: int, txid: int, base_time: int, same_time: bool
+    ) -> int:
+        """Add the records that `EntryBuilder` would encode, from `slot` on, and return their number."""
+        records, highest, count = _Records(self._data, start, base_time, same_time), i64(txid), i64(0)
+        records.source.end = end
+        while records.advance():
+            highest = max(highest, records.time)
+            self._add(records, entry, i64(slot) + count, i64(position) + count + 1, highest)
+            count += 1
+        return count
+
+    def add_body(self, start: int, end: int, entry: int) -> None:
+        """Add the records of an ordinary entry."""
+        found, data, stop, slot = _Records(self._data, start, 0, False), self._data, i64(end), i64(0)
+        source = found.source
+        while not slot or source.at < stop:
+            source.end = stop
+            header = source.skip(_RECORD_HEADER)
+            source.end = source.skip(i64(read_i32_be(data, header + 16))) + i64(read_i32_be(data, header + 16))
+            metadata = read_i64_be(data, header)
+            if metadata & SET:
+                raise ValueError("a record set")
+            if not metadata & FLAGS:
+                source.at = header + _RECORD_HEADER
+                found.flags = flags = i64(read_i32_be(data, source.skip(4))) ^ _KV1
+                found.time = read_i64_be(data, source.skip(8)) if flags & _TIME else 0
+                before = source.at
+                found.key_size = source.kv1_size() if flags & _KEY else 0
+                if flags & _KEY and source.at - before != _varint_size(found.key_size):
+                    raise ValueError("a padded length")
+                found.key_at = source.skip(found.key_size)
+                found.value_size = source.end - source.at
+                found.value_at = source.skip(0 if flags & _NULL else found.value_size)
+                if source.at != source.end:
+                    raise ValueError("a tombstone with a value")
+                self._add(found, entry, slot, metadata >> 16 & 0x7FFFFFFF, read_i64_be(data, header + 8))
+            slot += 1
+
+    def _add(self, record: _Records, entry: i64, slot: i64, position: i64, txid: i64) -> None:
+        if record.flags & ~(_KEY | _TIME | _NULL):
+            raise ValueError("headers, or no kv1 framing")
+        rows = self.rows
+        write_i64_le(rows, txid)
+        write_i64_le(rows, record.time)
+        write_i64_le(rows, entry)
+        write_i64_le(rows, position)
+        write_i64_le(rows, slot | record.flags << 32)
+        write_i64_le(rows, record.key_at | record.key_size << 32)
+        write_i64_le(rows, record.value_at | record.value_size << 32)
+
+
+def keyed_payloads(data: bytes, txid: int, base_time: int, same_time: bool) -> tuple[list[int], list[bytes]]:
+    """Return the transaction ids and payloads of the records that `EntryBuilder` would encode for a keyed stream."""
+    records, out, highest = _Records(data, 0, base_time, same_time), BytesWriter(), i64(txid)
+    shared: object = txid  # one object for consecutive equal ids
+    txids: list[Any] = []
+    payloads: list[bytes] = []
+    while records.advance():
+        if records.time > highest:
+            highest = records.time
+            shared = highest
+        txids.append(shared)
+        records.write_keyed(out)
+        payloads.append(out.getvalue())
+        out.truncate(0)
+    return txids, payloads
+
+
+@final
 class EntryBuilder:
     """Converts validated Kafka records to the bodies of entries.
 
@@ -200,50 +347,26 @@ class EntryBuilder:
         self._out.write(prefix)
 
     def convert(self, data: bytes, start: int, skip: int, base_time: int, same_time: bool) -> list[tuple[bytes, int]]:
-        """Convert a batch's records, and return each entry body with its record count.
-
-        Omits the first `skip` records. With `same_time`, all records get the timestamp `base_time`.
-        """
-        source, base = _Cursor(data, start), i64(base_time)
+        """Convert a batch's records, except the first `skip`, and return each entry body with its record count."""
+        records, out = _Records(data, start, base_time, same_time), self._out
         for _ in range(skip):
-            source.skip(source.signed())
-        while source.at < source.end:
-            source.signed()
-            source.at += 1
-            delta = source.signed()
-            source.signed()
-            self._add(source, base if same_time else base + delta)
+            records.source.skip(records.source.signed())
+        while records.advance():
+            size: i64 = records.keyed_size() if self._keyed else records.value_size
+            if self._count and len(out) + _RECORD_HEADER + size > self._entry_bytes:
+                self._seal()
+            self._count += 1
+            self._position += 1
+            self._txid = max(self._txid, records.time)
+            write_i64_be(out, self._position << 16)
+            write_i64_be(out, self._txid)
+            write_i32_be(out, i32(size))
+            if self._keyed:
+                records.write_keyed(out)
+            else:
+                records.write_value(out)
         self._seal()
         return self._entries
-
-    def _add(self, source: _Cursor, time: i64) -> None:
-        key_size = source.signed()
-        key = source.take(key_size) if key_size > 0 else b""
-        value_size = source.signed()
-        value = source.take(value_size) if value_size > 0 else b""
-        count = source.signed()
-        headers = _headers_to_kv1(source, count) if count else b""
-        size: i64 = len(value)
-        if self._keyed:
-            size += 12 + len(headers) + (_varint_size(key_size) + key_size if key_size >= 0 else 0)
-        if self._count and len(self._out) + _RECORD_HEADER + size > self._entry_bytes:
-            self._seal()
-        out = self._out
-        self._count += 1
-        self._position += 1
-        self._txid = max(self._txid, time)
-        write_i64_be(out, self._position << 16)
-        write_i64_be(out, self._txid)
-        write_i32_be(out, i32(size))
-        if self._keyed:
-            flags: i64 = (_KEY if key_size >= 0 else 0) | (_HEADERS if count else 0) | (_NULL if value_size < 0 else 0)
-            write_i32_be(out, i32(_KV1 | _TIME | flags))
-            write_i64_be(out, time)
-            if key_size >= 0:
-                write_varint(out, key_size)
-                out.write(key)
-            out.write(headers)
-        out.write(value)
 
     def _seal(self) -> None:
         self._entries.append((self._out.getvalue(), self._count))
