@@ -19,7 +19,7 @@ from math import ceil
 from pathlib import Path
 
 from tests.chaos.process import PATIENCE
-from tests.support.kafka_workloads import COPIES, EVENTS, PARTITIONS
+from tests.support.kafka_workloads import COPIES, EVENTS, PARTITIONS, WIDE, WIDE_PARTITIONS
 from tests.support.tables import has_rows, job_command, rows
 from tests.support.waiting import wait_until
 
@@ -32,7 +32,7 @@ from .run import Run
 from .servers import OURS
 
 ROUND_TRIP_MS, SLOW_BYTES_PER_SECOND = 2, 150_000
-STALL_SECONDS, START_SECONDS = 1.0, 20.0
+STALL_SECONDS, START_SECONDS = 1.0, 45.0
 JOB = "table job"
 
 Samples = dict[str, list[tuple[float, float]]]
@@ -43,8 +43,8 @@ class Applications:
     def __init__(self, stack: ExitStack, nodes: SecureNodes, root: Path) -> None:
         self._root, self.processes = root, {}
         conf = "--conf", "native.profile"
-        for topic in EVENTS, COPIES:
-            nodes.command("topic", "create", topic, "--partitions", PARTITIONS, *conf)
+        for topic, partitions in {EVENTS: PARTITIONS, COPIES: PARTITIONS, WIDE: WIDE_PARTITIONS}.items():
+            nodes.command("topic", "create", topic, "--partitions", partitions, *conf)
         nodes.command("acl", "add", "--principal=User:*", "--operation=Delete", "--topic=*", "--group=*", *conf)
         uri = f"distributedlog-{nodes.machines[0].config().metadataServiceUri}?namespace=/streams"
         commands = {name: [sys.executable, "-m", "bench.programs.mixed_client", name, str(root)] for name in NAMES}

@@ -5,12 +5,15 @@ Our broker has three bookies and SQLite, and so has the baseline's. The servers'
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, repeat
+
+from confluent_kafka import Producer
 
 from bookkeeper.broker import BrokerConfiguration
 
@@ -22,6 +25,8 @@ from ..servers import OURS, SMALL_CACHES, Cluster, System
 from . import apache, topics
 
 FILLER_BYTES = 900_000
+ORDERS_PER_SECOND = 200_000
+"""The table job's records for each of `--seconds`."""
 STEADY, MAX_WARMING_ROUNDS = 0.95, 12
 """Kafka is warm for small requests once a round needs at least this share of the previous one's CPU time."""
 
@@ -125,6 +130,30 @@ def native_readers(run: Run) -> None:
             run.compare(f"Native reader, {way}, {EVENT_BYTES} B, {what}", sides)
 
 
+def table_job(run: Run) -> None:
+    """Compare the checkouts' CPU time to append what a producer has written to a table, without Spark's share."""
+
+    def store(system: System) -> Figures:
+        uri = f"distributedlog-{endpoints[system.name].uri}?namespace=/streams"
+        job = json.dumps({"uri": uri, "source": topic, "table": str(run.directory())})
+        found = json.loads(system.run("bench.connector.table_stages", job, 1, 2).output.splitlines()[-1])
+        assert found["records"] == orders
+        return {"CPU µs per record": found["CPU s"] * 1e6 / orders}
+
+    endpoints, orders = run.shared(_ours), int(run.options.seconds * ORDERS_PER_SECOND)
+    for codec in "none", "zstd":
+        topic = next(_TOPICS)
+        for each in endpoints.values():
+            producer = Producer({"bootstrap.servers": each.servers, "compression.type": codec})
+            for n in range(orders):
+                producer.produce(
+                    topic, json.dumps({"order": n, "store": f"store-{n % 400}", "cents": n % 1009}), str(n)
+                )
+                if n % 50_000 == 0 or n == orders - 1:
+                    producer.flush()
+        run.compare(f"Table job, compression {codec}", {each.name: partial(store, each) for each in run.checkouts})
+
+
 def _warm_transactions(run: Run) -> None:
     for workload in TRANSACTIONS.values():
         run.shared(_endpoints)["Kafka, synced"].measure(workload, 100, run.options.warm / len(TRANSACTIONS))
@@ -154,4 +183,7 @@ WORKLOADS = {
 }
 PARTS = {row: partial(compare, row, *workload) for row, workload in WORKLOADS.items()}
 PARTS |= {row: partial(compare_transactions, row) for row in TRANSACTIONS}
-PARTS |= {row: partial(compare_keyed, row) for row in KEYED} | {"Native readers": native_readers}
+PARTS |= {row: partial(compare_keyed, row) for row in KEYED} | {
+    "Native readers": native_readers,
+    "Table job": table_job,
+}

@@ -30,6 +30,7 @@ KAFKA = {
     "classic": (partial(kafka.Follower, protocol="classic"), 0.0),
     "consumer": (partial(kafka.Follower, protocol="consumer"), 0.0),
     "copier": (kafka.Copier, 1.0),
+    "wide": (kafka.Wide, 1.0),
     "churn": (kafka.Churn, 20.0),
 }
 """Each workload, and the seconds between its steps."""

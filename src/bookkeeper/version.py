@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib.util
 import sys
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 DISTRIBUTION = "bookkeeper-ledger"
 """The name that pip knows."""

@@ -54,6 +54,7 @@ class Transfers:
                 self._transfer(self.number)
             except KafkaException as error:
                 # librdkafka aborts even a transaction that never reached its coordinator, which Kafka refuses too.
+                # tests/broker/test_lost_requests.py shows that.
                 if error.args[0].name() == "INVALID_TXN_STATE" and self._aborted_unsent != self.number:
                     raise
                 with contextlib.suppress(KafkaException):  # it raises a fatal error again

@@ -1,6 +1,6 @@
-"""Three secure nodes of 0.5.0 go to this release, back and forward again under load, and then switch formats.
+"""Three secure nodes of a release go to this one, back and forward again under load, and then switch formats.
 
-The steps are those of docs/upgrade/from-0.5.md and docs/upgrade/returning-to-0.5.md.
+The steps are those of docs/upgrade/upgrading.md and returning.md, and of their counterparts for 0.5.0.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from tests.support.tables import has_rows, job_command, rows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
-RELEASE = "d37b58f7"
+RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2"}
 SPANNING = "t-spanning"
 TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "latest", "updates": "merge-on-read"}}
 
@@ -31,10 +31,10 @@ TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "l
 class Site:
     """The cluster and its applications. A release is `old` or `new`."""
 
-    def __init__(self, cluster, stack):
-        self.cluster, self._root, self._stack = cluster, cluster.root, stack
-        self._variables = {"new": {}, "old": {"PYTHONPATH": extract(RELEASE, self._root)}}
-        self._threads, self._running = stack.enter_context(ThreadPoolExecutor(4)), {}
+    def __init__(self, cluster, stack, version):
+        self.cluster, self._root, self._stack, self._version = cluster, cluster.root, stack, version
+        self._variables = {"new": {}, "old": {"PYTHONPATH": extract(RELEASES[version], self._root)}}
+        self._threads, self._running = stack.enter_context(ThreadPoolExecutor(5)), {}
         self._jobs = {name: Process(self._root / f"{name}.log") for name in TABLES}
         self._rounds, self._resting_at, self.failures = 0, [0] * PARTITIONS, []
         for job in self._jobs.values():
@@ -63,6 +63,8 @@ class Site:
         self._events = self.start(kafka.Events(self.settings))
         self.start(kafka.Follower(self.settings, "classic"))
         self.start(kafka.Copier(self.settings, self._observe))
+        if self._version != "0.5.0":
+            self.start(kafka.Follower(self.settings, "consumer"))
         await self.restart_jobs("old")
 
     def _observe(self, name, _seconds):
@@ -83,7 +85,7 @@ class Site:
         await machine.stop()
         machine.start(**self._variables[release])
         await machine.ready()
-        assert ("BookKeeper for Python 0.5.0" in machine.output()) == (release == "old")
+        assert (f"BookKeeper for Python {self._version}" in machine.output()) == (release == "old")
 
     async def restart_nodes(self, release):
         async def is_healthy():
@@ -124,7 +126,7 @@ class Site:
 
     def begin(self, value):
         """Return a producer whose transaction stays open while the nodes change their release."""
-        producer = Producer(self.settings | {"transactional.id": f"x-{value}", "transaction.timeout.ms": 900_000})
+        producer = Producer(self.settings | {"transactional.id": f"x-{value[:20]}", "transaction.timeout.ms": 900_000})
         producer.init_transactions(PATIENCE)
         producer.begin_transaction()
         producer.produce(SPANNING, value, partition=0)
@@ -173,16 +175,20 @@ class Site:
             assert self._rows(name) == [(index, each) for index in range(PARTITIONS) for each in kept]
 
 
-async def test_no_record_is_lost_or_repeated_and_no_group_is_rewound(tmp_path):
+@pytest.mark.parametrize("version", RELEASES)
+async def test_no_record_is_lost_or_repeated_and_no_group_is_rewound(tmp_path, version):
     changes = {"forward": "new", "back": "old", "again": "new"}
     async with joined_cluster(tmp_path, 3, "--broker", start=False) as cluster, AsyncExitStack() as stack:
-        await (site := Site(cluster, stack)).create()
+        await (site := Site(cluster, stack, version)).create()
         await site.operate("old")
         for name, release in changes.items():
             await site.change_to(release, name)
         await site.run("new", "metadata", "upgrade", "--force")
-        site.start(kafka.Follower(site.settings, "consumer"))
+        if version == "0.5.0":
+            site.start(kafka.Follower(site.settings, "consumer"))
         await site.operate("new")
+        site.begin(large := "x" * 5000).commit_transaction(PATIENCE)  # a batch of this size is stored as it came
+        await site.progress()
         await site.verify()
-        assert site.read(SPANNING, 0, len(changes)) == [*changes]
+        assert site.read(SPANNING, 0, len(changes) + 1) == [*changes, large]
         assert not site.failures

@@ -5,7 +5,8 @@ backup is older than all records, so a restore needs their labels, a receipt, an
 The keys in it protect nothing else.
 
 From 0.6.0 on, it also has profiles with a role and a revocation, receipts of a deletion and a setting, a group with the
-consumer protocol, a Python producer's segment, and tables that omit a field.
+consumer protocol, a Python producer's segment, and tables that omit a field. From 0.7.0 on, it has a profile with the
+role `write`, and a producer's batches that are stored as they came, in each codec and in an aborted transaction.
 """
 
 import contextlib
@@ -33,6 +34,9 @@ HOST = "127.0.0.1"
 JOIN = "--join", f"{ROOT}/{HOST}.join"
 OWN = "--conf", "conf/node.conf", "--namespace", "/logs"
 COMMITTED = [b"first", b"second"]
+BATCHED = {
+    codec: [f"{codec} {n}".encode() * 40 for n in range(5)] for codec in ("none", "gzip", "snappy", "lz4", "zstd")
+}
 PUBLISHED = bookkeeper.PublishKey("sink", 0)
 
 
@@ -117,6 +121,21 @@ def write_later_formats(namespace):
         assert add_person(namespace, number, omit="email", updates="merge-on-read") == number
 
 
+def write_batches(namespace):
+    command("profile", "create", "writer", "--role", "write", *JOIN, "--namespace", "/logs")
+    namespace.topics.create("batches", 1)
+    for codec, values in BATCHED.items():
+        producer = ck.Producer(client_settings(transactional_id="batcher", compression_type=codec))
+        producer.init_transactions(PATIENCE)
+        for end in producer.abort_transaction, producer.commit_transaction:
+            producer.begin_transaction()
+            for value in values:
+                producer.produce("batches", value, codec, partition=0)
+            assert not producer.flush(PATIENCE)
+            end(PATIENCE)
+    assert all(each.holds_batches for each in namespace.info("batches/0").segments)
+
+
 def main():
     with patch.dict(os.environ, {PORTS_VARIABLE: "9300-9899"}):  # the records fix the ports
         bookies, broker, etcd = free_port(3), free_port(), free_port(3)
@@ -149,6 +168,8 @@ def main():
             publish(namespace)
             if bookkeeper.__version__ != "0.5.0":
                 write_later_formats(namespace)
+            if bookkeeper.__version__ not in ("0.5.0", "0.6.0"):
+                write_batches(namespace)
             begin("abandoned", b"open", 4)
 
 

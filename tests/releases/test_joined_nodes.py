@@ -14,7 +14,7 @@ from tests.support.tables import FORMATS, query, rows
 from . import joined
 from .archives import archives, case
 from .cluster import ROOT
-from .joined import COMMITTED, JOIN
+from .joined import BATCHED, COMMITTED, JOIN
 from .operated import CENTURY, command
 from .test_stored_clusters import payloads
 
@@ -44,6 +44,8 @@ def test_only_committed_records_and_offsets_are_served(restores):
             assert payloads(namespace, "published") == [b"row"]
             if Path("reader.profile").exists():
                 check_later_formats(namespace)
+            if Path("writer.profile").exists():
+                check_batches(consumer)
 
 
 def check_later_formats(namespace):
@@ -59,3 +61,14 @@ def check_later_formats(namespace):
             reading.delete("published")
     with pytest.raises(bookkeeper.BookKeeperError, match="revoked"):
         bookkeeper.sync.open_namespace("/logs", profile="left.profile")
+
+
+def check_batches(consumer):
+    written = [(codec.encode(), value) for codec, values in BATCHED.items() for value in values]
+    consumer.assign([ck.TopicPartition("batches", 0, 0)])
+    assert [(each.key(), each.value()) for each in consumer.consume(len(written), PATIENCE)] == written
+    with bookkeeper.sync.open_namespace("/logs", profile="writer.profile") as writing:
+        with writing.topics.open_producer("batches") as producer:
+            producer.send(b"later", key=b"key")
+        found = [(each.key, each.value) for each in writing.topics.read("batches", "earliest")]
+    assert found == [*written, (b"key", b"later")]

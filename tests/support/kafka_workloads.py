@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from tests.chaos.process import PATIENCE
 
 EVENTS, COPIES, PARTITIONS, KEYS = "t-events", "t-copies", 3, 50
+WIDE, WIDE_PARTITIONS = "t-wide", 1000
 GRANTS = "--write=t*", "--read=t*", "--group=g*", "--transactional-id=x*"
 
 
@@ -184,3 +185,31 @@ class Churn:
 
     def close(self):
         pass
+
+
+class Wide:
+    """A step writes to the next 20 partitions of `WIDE`, and waits until a consumer of all of them has the records."""
+
+    def __init__(self, settings, observe=ignore):
+        self._producer = Producer(settings | {"enable.idempotence": True})
+        self._consumer, self._observe, self._sent = new_consumer(settings, "g-wide"), observe, 0
+        self._consumer.subscribe([WIDE])
+        self._exchange(WIDE_PARTITIONS)
+
+    def _exchange(self, records):
+        numbers, self._sent = range(self._sent, self._sent + records), self._sent + records
+        for number in numbers:
+            self._producer.produce(WIDE, str(number), partition=number % WIDE_PARTITIONS)
+        found, deadline = [], time.monotonic() + PATIENCE
+        while len(found) < records and time.monotonic() < deadline:
+            found += [
+                (each.offset() * WIDE_PARTITIONS + each.partition(), int(each.value())) for each in poll(self._consumer)
+            ]
+        assert sorted(found) == [(number, number) for number in numbers]
+
+    def step(self):
+        with timed(self._observe, "20 of 1,000 partitions, producer to consumer"):
+            self._exchange(20)
+
+    def close(self):
+        self._consumer.close()

@@ -10,7 +10,7 @@ limbo before serving and refilled in the background (`repair`).
 
 A failure of the storage or a disk, or the loss of the bookie id to another process, stops the bookie. After a disk
 error it may be `restartable`: its successor waits for the disk, and replaces the directories that keep failing if
-other bookies can refill them (`node.substitutes`). It is also `restartable` when such a disk returns
+other bookies can refill them (`host.substitutes`). It is also `restartable` when such a disk returns
 (`returned_disks`). A failed journal makes it read-only until the disk works again, and `restartable` then.
 
 `wait_stopped` returns in bounded time even if a disk call hangs. In that case `hangs` is set and the caller must exit

@@ -12,12 +12,12 @@ Each configured directory keeps its data in the subdirectory `current`:
     reserved-space                        see `storage.reserve`
     lastSynced                            see `journal.last_synced`
     journal-reserve                       see `journal.space`
-    reserved-inodes                       see `node.inodes`
+    reserved-inodes                       see `host.inodes`
     DELETED_FENCES                        see `deleted_fences`
     CHECKED_LEDGERS                       see `checked_ledgers`
-    LABEL                                 see `node.labels`
-    run-bookkeeper-disks-unpack-fences.txn    see `node.fence_marker`
-    DIRTY, BOOKIE_STATUS, VERSION         see `node.dirty`, `node.status_file`, `node.cookies`
+    LABEL                                 see `host.labels`
+    run-bookkeeper-disks-unpack-fences.txn    see `host.fence_marker`
+    DIRTY, BOOKIE_STATUS, VERSION         see `host.dirty`, `host.status_file`, `host.cookies`
 
 Ids are lower-case hexadecimal without leading zeros.
 """

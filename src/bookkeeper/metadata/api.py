@@ -93,7 +93,10 @@ class LedgerStore(Protocol):
     def start_write(
         self, ledger_id: int, metadata: LedgerMetadata, expected: Version
     ) -> asyncio.Future[Versioned[LedgerMetadata]]:
-        """Queue a `write`, like `start_create`. Not for the state IN_RECOVERY, which `write` must first check."""
+        """Queue a `write`, and return a future that behaves like that of `start_create`.
+
+        To set the state IN_RECOVERY, call `write` instead, because that change needs a check before it is sent.
+        """
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
         """Remove a ledger's metadata, if it exists. Raises `VersionConflict`."""

@@ -372,7 +372,10 @@ class EnsembleKeeper:
         return self._use(ensemble)
 
     def on_no_spare(self, ensemble: Sequence[BookieId]) -> Decision:
-        """No bookie could be replaced. `ensemble` as in `on_changed`: an earlier round may have changed it."""
+        """Continue after a change has found no spare bookie.
+
+        `ensemble` is the one in the ledger's metadata, which an earlier round of this change may have updated.
+        """
         assert self.changing, self
         self.rounds -= 1  # nothing changed, so it does not count towards `max_changes`
         failed = self.unreplaced(ensemble)

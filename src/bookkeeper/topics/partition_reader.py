@@ -198,11 +198,10 @@ class PartitionReader:
         self._codec_read_at = -1
         """The newest segment's ledger id when the codec was last read."""
         self._first: SegmentMetadata | None = None
-        self._start_is_exact = True
         """The segment that `start` was computed from."""
+        self._start_is_exact = True
         self._last_entry = (0, -1)
         """The number of the open segment, and its entry with the newest record below `end`."""
-        """Values of `segments` and `end`, and the result of `last_offset` for them."""
         self._repeat = repeat
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None

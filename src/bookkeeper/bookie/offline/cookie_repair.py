@@ -2,7 +2,7 @@
 
 A cookie keeps a bookie from serving a wrong or empty disk, so the directories must prove themselves in other ways:
 each holds data, belongs to this bookie, and keeps its position. An outdated copy is detected at the next start
-(`node.generations`). Every mixture of old and new cookies passes these checks, so an interrupted run can be repeated.
+(`host.generations`). Every mixture of old and new cookies passes these checks, so an interrupted run can be repeated.
 """
 
 from __future__ import annotations

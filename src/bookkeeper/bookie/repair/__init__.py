@@ -5,7 +5,7 @@ is false, or one of its disks is replaced. Either endangers the ledger itself. A
 continue, and "no such entry" for a lost entry lets recovery close the ledger too early. Handling a crash needs
 `dataIntegrityChecking`. An empty disk is always handled, even on a new bookie, which may reuse another's id or address:
 
-    1. detect an unclean shutdown (`node.dirty`), or missing files or cookies (`lost_files`)
+    1. detect an unclean shutdown (`host.dirty`), or missing files or cookies (`lost_files`)
     2. replay the journals, which hold synced fences even when entries bypass them
     3. durably flag the storage as needing an integrity check
     4. fence ledgers and put them in limbo (`protection`)

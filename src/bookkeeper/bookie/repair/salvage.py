@@ -1,4 +1,4 @@
-"""Moves entries from a bookie's old files (`node.old_files`) into its storage (spec bookie-server §1.14).
+"""Moves entries from a bookie's old files (`host.old_files`) into its storage (spec bookie-server §1.14).
 
 Salvage works on one entry log at a time, newest first: it stores the intact entries that are missing, flushes, and
 deletes the log. It therefore needs no more free space than one log. A log is deleted only if all of it was read, and

@@ -155,7 +155,7 @@ def lost_indexes(files: Files, config: ServerConfiguration, engine: str) -> list
 
 
 def has_packed_fences(files: Files, config: ServerConfiguration) -> bool:
-    """Whether a journal directory has the marker of packed fences (`node.fence_marker`). Blocks."""
+    """Whether a journal directory has the marker of packed fences (`host.fence_marker`). Blocks."""
     return any(files.exists(f"{current(root)}/{FENCE_MARKER}") for root in config.journalDirectories)
 
 

@@ -152,7 +152,7 @@ class LogLock:
         return None if found is None else found.client
 
     async def process_of(self, owner: str) -> int | None:
-        """Return the process id of the lock's owner, if that is still this client and has stored it."""
+        """Return the process id of the client `owner`, or None if it has lost the lock or stored no process id."""
         members = await self._members()
         node = await self._tree.get(f"{self._directory}/{members[0]}") if members else None
         return None if node is None else process_in(node.data, owner)
