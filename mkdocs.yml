@@ -221,7 +221,14 @@ nav:
       - docs/reference/compatibility.md
       - docs/reference/older-releases.md
       - docs/interop-results.md
+  - Performance:
       - docs/performance.md
+      - docs/performance/ledgers.md
+      - docs/performance/broker.md
+      - docs/performance/nodes.md
+      - docs/performance/tables.md
+      - docs/performance/size.md
+      - docs/performance/methods.md
   - Development:
       - CONTRIBUTING.md
       - docs/testing.md

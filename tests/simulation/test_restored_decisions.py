@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -341,6 +342,21 @@ async def test_revocations_are_repeated_and_uncertain_grants_are_not(site, monke
     assert ("check: the ACLs of User:new in /ns were given Read on Topic t" in str(report)) != is_upgraded
     assert {each.user for each in await site.ns.users.list()} == {"stays"}
     assert "check: user rotated in /ns was changed after the backup" in str(report)
+
+
+@simulated
+async def test_no_grant_is_repeated_where_the_role_write_could_have_forged_its_receipt(site, monkeypatch):
+    await upgrade(site)
+    await (acls := Acls(site.ns)).add([acl("left")])
+    await site.back_up()
+    await acls.discard([acl("left")])
+    await acls.add([acl("new")])
+    await site.restore()
+    nodes = {"is_run_by_nodes": True, "running_nodes": {}, "exclude_older_nodes": None}
+    for name, result in nodes.items():
+        monkeypatch.setattr(type(site.cluster.driver("w")), name, AsyncMock(return_value=result), raising=False)
+    assert "check: the ACLs of User:new in /ns were given Read on Topic t" in str(await site.admin.roll_forward())
+    assert await Acls(site.ns).read() == set()
 
 
 @simulated
