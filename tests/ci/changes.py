@@ -64,7 +64,8 @@ def concerned_tests(root, changed):
         if path.startswith((PACKAGE, "deploy/")):
             found |= {each for each in tests if subjects_of(each) & subjects_of(path)}
         if not path.endswith(".py"):
-            pending |= {each for each, text in texts.items() if PurePosixPath(path).name in text}
+            name = re.compile(rf"(?<![\w-]){re.escape(PurePosixPath(path).name)}")
+            pending |= {each for each, text in texts.items() if name.search(text)}
     followed = set()
     while pending:
         followed.add(path := pending.pop())

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from ..errors import BookKeeperError, StreamNotFoundError
+from ..errors import BookKeeperError, StreamNotFoundError, StreamNotFoundError
 from ..runtime import guarded
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
@@ -64,6 +64,8 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
         try:
             if await recover_abandoned(context, name):
                 recovered.append(name)
+        except StreamNotFoundError:
+            pass  # it was deleted since the listing
         except BookKeeperError as error:
             log.warning("stream %s: the segment of its dead writer could not be recovered: %s", name, error)
             failed[name] = error
@@ -78,6 +80,8 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
             result = await stream.apply_compaction(orphan_grace=orphan_grace)
             if result.segments or result.merged or result.deleted:
                 compacted[name] = result
+        except StreamNotFoundError:
+            continue
         except BookKeeperError as error:
             log.warning("stream %s: its policy could not be applied: %s", name, error)
             failed[name] = error

@@ -77,7 +77,11 @@ def _keyed(value):
     if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
         return value
     own = (each for each in value if each.get("group_id", "@").startswith("@"))
-    return {next((each[key] for key in IDENTIFIERS if key in each), at): each for at, each in enumerate(own)}
+    found = {}
+    for at, each in enumerate(own):
+        name = next((each[key] for key in IDENTIFIERS if key in each), at)
+        found[f"{name}, repeated" if name in found else name] = each
+    return found
 
 
 class Comparison:

@@ -158,15 +158,19 @@ class Generator(random.Random):
             {"replication_factor": self.choice([-2, -1, 0, 3])},
             {"assignments": assigned, "num_partitions": self.mostly(-1, 1), "replication_factor": -1},
         ])  # fmt: skip
-        return self.change(topics=[{"name": "@u", "num_partitions": 2, "replication_factor": 1} | odd])
+        return self.change(
+            topics=[{"name": "@u", "num_partitions": 2, "replication_factor": 1} | odd] * self.mostly(1, 2)
+        )
 
     def create_partitions(self):
         assignments = self.mostly(None, [{"broker_ids": [1]}])
-        return self.change(topics=[{"name": self.topic(), "count": self.randrange(5), "assignments": assignments}])
+        topic = {"name": self.topic(), "count": self.randrange(5), "assignments": assignments}
+        return self.change(topics=[topic] * self.mostly(1, 2))
 
     def delete_topics(self):
         name = self.mostly("@u", "@t", "@ x")
-        return self.change(topic_names=[name], topics=[self.choice([{"name": name}, {"topic_id": f"${name}"}])])
+        topic, times = self.choice([{"name": name}, {"topic_id": f"${name}"}]), self.mostly(1, 2)
+        return self.change(topic_names=[name] * times, topics=[topic] * times)
 
     def describe_configs(self):
         resource = {"resource_type": 2, "resource_name": self.mostly(self.topic(), "@ x")}

@@ -148,3 +148,12 @@ async def test_a_deletion_takes_the_ledgers_that_compaction_has_replaced(k):
     assert (await k.ns.context.tree.children(k.ns.context.logs.paths("t/0").compaction)).names
     await k.topics.delete("t")
     assert (await streams(k), await ledgers(k, receipts=False)) == ([], [])
+
+
+@simulated()
+async def test_a_repeated_topic_gets_one_result_and_the_others_are_served(k):
+    assert await create(k, "twice", "twice", "a", "b") == [Code.INVALID_REQUEST, Code.NONE, Code.NONE]
+    grown = await k.call("CreatePartitions", topics=[{"name": name, "count": 2, "assignments": None} for name in "aba"])
+    assert [each["error_code"] for each in grown["results"]] == [Code.INVALID_REQUEST, Code.NONE]
+    assert await delete(k, "a", "a", "b") == [Code.INVALID_REQUEST, Code.NONE]
+    assert await streams(k) == ["a/0"]

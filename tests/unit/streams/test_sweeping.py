@@ -10,6 +10,7 @@ from bookkeeper.metadata.format_level import mark_new_cluster
 from bookkeeper.metadata.identity import RESTORING
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
+from bookkeeper.streams.maintenance import maintain
 from bookkeeper.streams.names.retired import is_retired
 from bookkeeper.streams.publishing import publisher, removal
 from bookkeeper.streams.publishing.marker import encode_marker
@@ -84,6 +85,10 @@ async def test_a_live_topic_keeps_its_rows(upgraded):
     await topics.add_partitions("t", 2)
     await upgraded.maintain()
     assert (await topics.factors.read(), await topics.growths.of(topic)) == ({topic.id: 3}, [[1]])
+
+
+async def test_a_stream_that_was_deleted_since_the_listing_is_no_failure(ns):
+    assert not (await maintain(ns.context, ["deleted"], 0)).failed
 
 
 async def test_maintenance_clears_what_other_clients_left(ns):

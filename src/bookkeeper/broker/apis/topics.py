@@ -216,6 +216,13 @@ class AdminApis:
 
         return await gather_paced(one, items, CONCURRENT_TOPICS)
 
+    async def _for_each_topic(
+        self, items: Sequence[T], serve: Callable[[T], Awaitable[Message | None]], identify: Callable[[T], Message]
+    ) -> list[Message]:
+        """Like `_for_each`, with one result for a repeated topic. librdkafka rejects a response that repeats one."""
+        identities = await paced(lambda item: tuple(identify(item).values()), items)
+        return [*dict(zip(identities, await self._for_each(items, serve, identify), strict=True)).values()]
+
     async def _within(self, timeout_ms: int, work: Callable[[], Coroutine[object, object, None]]) -> None:
         """Wait for a request's work up to its timeout, or to the end without one. The work continues in any case."""
         await self._operations.acquire()
@@ -248,7 +255,7 @@ class AdminApis:
                 result["configs"] = _topic_configs(topic, default_configs(new_policy(topic, defaults)))
             return result
 
-        results = await self._for_each(request.body["topics"], validate, _topic_name)
+        results = await self._for_each_topic(request.body["topics"], validate, _topic_name)
         is_dry_run = request.body["validate_only"]
         create = partial(self._catalog.create_all, [*wanted.values()], outcomes.__setitem__, is_dry_run)
         defaults = await overlapped(self._within(request.body["timeout_ms"], create), self._catalog.defaults())
@@ -280,7 +287,7 @@ class AdminApis:
             await gather_paced(grow, counts, CONCURRENT_TOPICS)
 
         counts: dict[str, int] = {}
-        results = await self._for_each(request.body["topics"], validate, _topic_name)
+        results = await self._for_each_topic(request.body["topics"], validate, _topic_name)
         await self._within(request.body["timeout_ms"], grow_all)
         return {"results": await paced(partial(_with_outcome, outcomes), results)}
 
@@ -307,7 +314,7 @@ class AdminApis:
             await self._cluster.refresh()
         named: list[wire.DeleteTopicState]
         named = [{"name": name, "topic_id": bytes(16)} for name in request.body["topic_names"]]
-        results = await self._for_each([*named, *request.body["topics"]], validate, dict)
+        results = await self._for_each_topic([*named, *request.body["topics"]], validate, dict)
         await self._delete(wanted, outcomes, request.body["timeout_ms"])
         return {"responses": await paced(partial(_with_outcome, outcomes), results)}
 
