@@ -61,7 +61,7 @@ async def write_ledger(client: bookkeeper.BookKeeper, reading: bookkeeper.BookKe
         observe("append", time.monotonic() - due)
 
     with kafka.timed(observe, "create a ledger"):
-        writer = await client.create_ledger(write_quorum=3)
+        writer = await client.create_ledger(write_quorum=3, allow_degraded=True)  # the slow bookie may drop out
     tails = asyncio.gather(*(tail(reading, writer.id) for _ in range(READERS)))
     began, sent = time.monotonic(), 0
     async with asyncio.TaskGroup() as tasks:
