@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, Producer
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 import bookkeeper
 from bookkeeper import ClientConfiguration
@@ -50,7 +50,10 @@ async def kafka_profile(cluster, name, *options):
 async def produce(producer, topic, value):
     """Return the code of the error, or None."""
     errors = []
-    producer.produce(topic, value, on_delivery=lambda error, _: errors.append(error and error.code()))
+    try:
+        producer.produce(topic, value, on_delivery=lambda error, _: errors.append(error and error.code()))
+    except KafkaException as error:  # the topic's metadata has arrived before the record was queued
+        return error.args[0].code()
     await asyncio.to_thread(producer.flush, 120)
     return errors[0]
 

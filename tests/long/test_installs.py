@@ -154,13 +154,16 @@ def test_lowest_declared_versions(wheel, tmp_path):
 
 
 def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
-    """The table formats' libraries have their lowest declared versions."""
+    """The table formats' libraries have their lowest declared versions. That pandas needs NumPy 1."""
     environment = Environment(tmp_path)
     environment.install(f"{wheel}[delta,iceberg]", *lowest([], "delta-platform", "iceberg-platform"))
     command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
     source.write_text('{"id": 1}\n{"id": 2, "paid": true}\n')
     with EmbeddedCluster(3) as cluster:
         run(command, "stream", "append", "orders", source, "--create", cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+        with pytest.raises(AssertionError, match="to keep NumPy 1, `pip install 'pyarrow==18"):
+            run(command, "spark", "to-table", "orders", "refused", cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
+        environment.install("pyarrow==18.*")
         for name in FORMATS:
             run(command, "spark", "to-table", "orders", name, "-f", name, cwd=tmp_path, BOOKKEEPER_URI=cluster.uri)
             assert rows(tmp_path / name, "id, paid") == [(1, None), (2, True)]

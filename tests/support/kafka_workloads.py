@@ -160,6 +160,18 @@ class Copier:
         self._consumer.close()
 
 
+def _administer(call, subject, done_before):
+    """Repeat a call whose broker has failed, which librdkafka does not. The first attempt may have taken effect."""
+    for attempt in range(10):
+        [future] = call([subject], request_timeout=PATIENCE).values()
+        if (error := future.exception()) is None or (attempt and error.args[0].name() == done_before):
+            return
+        if error.args[0].name() not in ("_TRANSPORT", "REQUEST_TIMED_OUT", "NOT_COORDINATOR"):
+            break
+        time.sleep(1)
+    raise error
+
+
 class Churn:
     """A step creates a topic and a group, uses them through new connections, and deletes them."""
 
@@ -169,7 +181,7 @@ class Churn:
     def step(self):
         topic, group = (f"{kind}-churn-{number}" for number in [next(self._numbers)] for kind in "tg")
         with timed(self._observe, "create a topic"):
-            self._admin.create_topics([NewTopic(topic, PARTITIONS)], request_timeout=PATIENCE)[topic].result()
+            _administer(self._admin.create_topics, NewTopic(topic, PARTITIONS), "TOPIC_ALREADY_EXISTS")
         with timed(self._observe, "first produce"):
             (producer := Producer(self._settings)).list_topics(topic, PATIENCE)
             for index in range(PARTITIONS):
@@ -179,9 +191,9 @@ class Churn:
             consumer.assign([TopicPartition(topic, index, 0) for index in range(PARTITIONS)])
             assert [each.value() for each in consumer.consume(PARTITIONS, PATIENCE)] == [topic.encode()] * PARTITIONS
             consumer.commit(asynchronous=False)
-        self._admin.delete_consumer_groups([group], request_timeout=PATIENCE)[group].result()
+        _administer(self._admin.delete_consumer_groups, group, "GROUP_ID_NOT_FOUND")
         with timed(self._observe, "delete a topic"):
-            self._admin.delete_topics([topic], request_timeout=PATIENCE)[topic].result()
+            _administer(self._admin.delete_topics, topic, "UNKNOWN_TOPIC_OR_PART")
 
     def close(self):
         pass

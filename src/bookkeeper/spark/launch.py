@@ -47,6 +47,13 @@ def require_packages(*more: str, for_tables: bool = False) -> None:
             f"Spark support needs the Python package{'s' if len(missing) > 1 else ''} {', '.join(missing)}:"
             f" {install_hint('spark')}"
         )
+    try:
+        importlib.import_module("pyarrow")
+    except ImportError as error:  # its newer releases need NumPy 2, but do not tell pip
+        raise MissingRequirementError(
+            f"PyArrow cannot be loaded: {error}. Run `pip install 'numpy>=2' 'pandas>=2.2.2,<3'`, or to keep NumPy 1, "
+            "`pip install 'pyarrow==18.*'`"
+        ) from None
     from pyspark import __version__ as found
 
     version = tuple(map(int, re.findall(r"\d+", found)[:2]))
