@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from ..errors import BookKeeperError, StreamNotFoundError, StreamNotFoundError
+from ..errors import BookKeeperError, StreamNotFoundError
 from ..runtime import guarded
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
