@@ -9,6 +9,7 @@ import pytest
 
 import bookkeeper
 from bookkeeper.broker.errors import Code
+from bookkeeper.metadata.format_level import raise_format_level
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
@@ -99,15 +100,17 @@ def listed(configs):
 
 
 @asynccontextmanager
-async def old_brokers(tmp_path, commit, upgraded=False):
+async def old_brokers(tmp_path, commit, format_level=0):
     await asyncio.to_thread(
         subprocess.run, f"git archive {commit} src | tar x -C '{tmp_path}'", shell=True, cwd=ROOT, check=True
     )
     async with AsyncExitStack() as stack:
         uri = stack.enter_context(EmbeddedCluster(3)).uri
         client = await stack.enter_async_context(bookkeeper.connect(uri))
-        if not upgraded:
-            await forget_format_level(client)
+        await forget_format_level(client)
+        if format_level:
+            store = client.context.driver
+            await raise_format_level(store.tree, await store.cluster_directory(), format_level)
         namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client, create=True))
         upgrade = Upgrade(stack, tmp_path, uri, namespace)
         await upgrade.start(0, "old"), await upgrade.start(1, "old")
@@ -126,7 +129,7 @@ async def test_epochs_and_members_survive_brokers_of_release_0_6_0_that_come_and
     async def agree():
         return await leaders(0) == await leaders(1)
 
-    async with old_brokers(tmp_path, "163ea8e2", upgraded=True) as upgrade:
+    async with old_brokers(tmp_path, "163ea8e2", format_level=2) as upgrade:
         await upgrade.check(levels := [4, 4])
         members = [Member(upgrade.client, f"new-{each}", "m", subscribed_topic_names=["old"]) for each in GROUPS]
         before = await leaders()
