@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -65,7 +66,7 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
             if await recover_abandoned(context, name):
                 recovered.append(name)
         except StreamNotFoundError:
-            pass  # it was deleted since the listing
+            pass  # it is gone, or the loop below reports it
         except BookKeeperError as error:
             log.warning("stream %s: the segment of its dead writer could not be recovered: %s", name, error)
             failed[name] = error
@@ -80,9 +81,9 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
             result = await stream.apply_compaction(orphan_grace=orphan_grace)
             if result.segments or result.merged or result.deleted:
                 compacted[name] = result
-        except StreamNotFoundError:
-            continue
         except BookKeeperError as error:
+            if await _was_deleted(context, name, error):
+                continue
             log.warning("stream %s: its policy could not be applied: %s", name, error)
             failed[name] = error
     collected: Collected | None = None
@@ -99,6 +100,13 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
         log.warning("could not clean up after crashed writers: %s", error)
     await context.receipts(StreamPolicy()).expire()
     return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans, compacted)
+
+
+async def _was_deleted(context: NamespaceContext, name: str, error: BookKeeperError) -> bool:
+    """Return whether a listed stream is gone. One that lacks only some of its records raises the same error."""
+    with suppress(BookKeeperError):
+        return isinstance(error, StreamNotFoundError) and not await context.logs.exists(name)
+    return False
 
 
 async def recover_abandoned(context: NamespaceContext, name: str) -> bool:

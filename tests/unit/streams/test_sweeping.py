@@ -87,8 +87,10 @@ async def test_a_live_topic_keeps_its_rows(upgraded):
     assert (await topics.factors.read(), await topics.growths.of(topic)) == ({topic.id: 3}, [[1]])
 
 
-async def test_a_stream_that_was_deleted_since_the_listing_is_no_failure(ns):
-    assert not (await maintain(ns.context, ["deleted"], 0)).failed
+async def test_maintenance_reports_an_incomplete_stream_but_not_one_that_was_deleted_since_the_listing(ns):
+    await ns.create("incomplete")
+    await ns.context.tree.delete(ns.context.logs.paths("incomplete").max_txid)
+    assert [*(await maintain(ns.context, ["deleted", "incomplete"], 0)).failed] == ["incomplete"]
 
 
 async def test_maintenance_clears_what_other_clients_left(ns):
