@@ -99,6 +99,19 @@ async def slow_bookie(s):
     await s.until(lambda: not load.writer._keeper.optional)
 
 
+async def slow_bookie_is_needed(s):
+    """An optional bookie is sent the entries that failed on it once another fails, and is optional until the end."""
+    load = await slow.skipping(s)
+    optional, other, _ = load.members
+    s.cut("w", other)
+    await asyncio.sleep(4)
+    s.cluster.machine(optional).kill()
+    assert await s.cluster.start_bookie(optional)
+    assert await load.latencies(15)
+    s.cut("w", other, False)
+    await load.close()
+
+
 async def lac_notices(s):
     tail = await tailed(s, explicitLacInterval=0)
     await tail.follows()
@@ -113,6 +126,7 @@ def random_run(seed):
 def scripted_run():
     play(rare_faults, bookies=4)
     slow.play(slow_bookie)
+    slow.play(slow_bookie_is_needed)
     play(lac_notices)
 
 
