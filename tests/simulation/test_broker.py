@@ -2,11 +2,13 @@
 
 import asyncio
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
+from bookkeeper.broker.groups.consumer_group import ConsumerGroup
 from bookkeeper.broker.partitions import appender
 from bookkeeper.broker.partitions.partition import Partition
 from bookkeeper.simulation.runner import check_seed, run_seed
@@ -33,11 +35,16 @@ def test_a_seed_repeats_its_run():
     assert check_seed(5, OPTIONS).trace_hash == check_seed(5, OPTIONS).trace_hash
 
 
+def ignore_other_members(self, member_id, kept, reconciled=ConsumerGroup._reconciled):
+    alone = SimpleNamespace(members={member_id: self.members[member_id]}, epoch=self.epoch)
+    return reconciled(alone, member_id, kept)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("target", "mutant", "violation"),
     [
-        ("groups.consumer_group.ConsumerGroup._released", lambda self, wanted: wanted, "two owners"),
+        ("groups.consumer_group.ConsumerGroup._reconciled", ignore_other_members, "two owners"),
         ("apis.fetch_sessions.Slot.watch", lambda self, partition: None, "omits records"),
     ],
     ids=["early hand-over", "unwatched partition"],
