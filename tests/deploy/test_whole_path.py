@@ -99,17 +99,22 @@ class Faults:
         await until(lambda: process_of(node.pid, word) not in (None, hung), "the hung process to be replaced")
 
     async def slow_a_machine(self):
-        """The victim leads etcd, and its whole link is narrow in both directions."""
+        """The victim leads etcd, and its whole link is narrow in both directions.
+
+        The link barely carries etcd's own traffic. So the victim is demoted if its sessions survive the change of
+        leader, and otherwise counts as failed.
+        """
 
         async def leader():
             status = await self._cluster.shell("bookkeeper cluster status --json", check=False)
             rows = [] if status.returncode else json.loads(status.stdout)
             return next((row["host"] for row in rows if row["role"] == "leader"), None)
 
-        async def is_demoted():
+        async def is_avoided():
             self._pipeline.assert_running()
             report = (await self._cluster.command("doctor", "--json", host=other, check=False)).stdout
-            return '"demoted-machine"' in report and await leader() not in (None, name)
+            findings = [each for each in ("demoted-machine", "lost-bookies") if f'"{each}"' in report]
+            return await leader() not in (None, name) and findings
 
         name, network = await until(leader, "a leader"), self._cluster.network
         (victim,) = (each for each in self._cluster.hosts if name in (each.name, each.address))
@@ -118,7 +123,7 @@ class Faults:
             network.narrowing(lambda packet: packet.destination == victim.address, SLOW_BYTES_PER_SECOND),
             network.narrowing(lambda packet: packet.source == victim.address, SLOW_BYTES_PER_SECOND),
         ):
-            await until(is_demoted, "the slow machine to be demoted", interval=5)
+            note(str(await until(is_avoided, "the cluster to do without the slow machine", interval=5)))
             await self._pipeline.progress()
 
     async def fill_the_disks(self):
