@@ -115,10 +115,11 @@ async def test_the_manuals_steps_admit_only_the_named_user(tmp_path):
 async def test_a_new_ca_works_after_the_manuals_restart(tmp_path):
     old, new = Authority(), Authority()
     async with Member(tmp_path / "host1", old) as member:
-        await initialise(member.uri, issue(tmp_path / "client", old, "bookkeeper"))
+        await initialise(member.uri, settings := issue(tmp_path / "client", old, "bookkeeper"))
         for directory in (member.certs, tmp_path / "client"):
             write_private(directory / "ca.crt", old.certificate + new.certificate)
         await member.restart()
+        assert await connects(member.uri, settings)  # a starting etcd exits if its key and certificate do not match
         issue(member.certs, new, "root")
         assert await connects(member.uri, issue(tmp_path / "client", new, "bookkeeper"))
 
