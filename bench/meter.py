@@ -40,7 +40,7 @@ def proc_value(pid: int, file: str, name: str) -> int:
 
 
 def megabytes(pid: int, field: str = "VmRSS") -> float:
-    """Return the resident memory of a process, or with `VmHWM` its peak."""
+    """Return the resident memory of a process, or another field of its status, such as its peak `VmHWM`."""
     return proc_value(pid, "status", field) * 1024 / 1e6
 
 

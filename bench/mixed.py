@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from math import ceil
 from pathlib import Path
@@ -130,8 +130,11 @@ def _record_latency(run: Run, samples: Samples, intervals: int, slow: range, sec
 
 
 def _record_processes(run: Run, minute: float, pids: Mapping[str, int]) -> None:
-    """Fails if a process has ended."""
-    meters = {"MB": meter.megabytes, "descriptors": lambda pid: len(os.listdir(f"/proc/{pid}/fd"))}
+    """Fails if a process has ended. Counts only anonymous memory, because a host can reclaim the pages of programs."""
+    meters: dict[str, Callable[[int], float]] = {
+        "MB": lambda pid: meter.megabytes(pid, "RssAnon"),
+        "descriptors": lambda pid: len(os.listdir(f"/proc/{pid}/fd")),
+    }
     for unit, read in (meters | {"CPU s": meter.cpu_seconds}).items():
         run.record(f"Minute {minute:g}, {unit}", {f"{name} {unit}": read(pid) for name, pid in pids.items()})
 
