@@ -28,6 +28,7 @@ def test_no_record_or_commit_is_lost_duplicated_or_reordered():
     assert counts["native records"]
     assert counts["partitions assigned by heartbeat"]
     assert counts["incremental fetches"]
+    assert counts["pipelined offset queries"]
     assert counts["upgrades left half done"]
 
 

@@ -6,9 +6,11 @@ from contextlib import aclosing
 
 import pytest
 
+from bookkeeper.broker.network.connection import MAX_IN_FLIGHT
 from bookkeeper.broker.partitions import turns
 from bookkeeper.broker.partitions.log import Log
 from bookkeeper.metadata.walking import gather_bounded
+from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.streams.named_segments import NamedSegments
 
@@ -72,6 +74,38 @@ async def test_recoveries_overlap_within_a_bound_and_a_new_registration_waits_fo
     assert (cluster.active, cluster.brokers[1].path != former) == (True, True)
     resume.set()
     assert await sending == [1] * 10
+
+
+def offset_query(api, index):
+    if api == "ListOffsets":
+        return [{"name": "t", "partitions": [{"partition_index": index, "timestamp": -1}]}]
+    return [{"topic": "t", "partitions": [{"partition": index, "leader_epoch": 0}]}]
+
+
+@pytest.mark.parametrize(("api", "field"), [("ListOffsets", "offset"), ("OffsetForLeaderEpoch", "end_offset")])
+@simulated()
+async def test_a_query_for_each_partition_recovers_them_concurrently(k, monkeypatch, api, field):
+    """As librdkafka's consumer sends them, on one connection. A later request must not change their results."""
+    recover, recovering, resume = NamedSegments.recover, [], asyncio.Event()
+
+    async def stalled(self, segment):
+        recovering.append(segment)
+        await resume.wait()
+        return await recover(self, segment)
+
+    await k.create(partitions=(partitions := MAX_IN_FLIGHT + 6))
+    await gather_bounded(lambda index: k.send(*[b"a"] * (index + 1), partition=index), range(partitions), 5)
+    monkeypatch.setattr(NamedSegments, "recover", stalled)
+    await k.restart()
+    connection = await k.client.connect(k.brokers.address("k1"))
+    queries = [connection.send(api, topics=offset_query(api, index)) for index in range(partitions)]
+    later = connection.send("Produce", **produce_request("t", partitions - 1, batch_of(b"b")))
+    await asyncio.sleep(2)
+    assert len(recovering) == MAX_IN_FLIGHT
+    resume.set()
+    ends = [each["topics"][0]["partitions"][0][field] for each in await asyncio.gather(*queries)]
+    assert ends == list(range(1, partitions + 1))
+    assert produce_result(await later)["base_offset"] == partitions
 
 
 @simulated()

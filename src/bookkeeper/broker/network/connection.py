@@ -1,8 +1,9 @@
 """One client connection: framing, authentication, the order of responses, and flow control (spec broker §7).
 
-Requests start in order, and their responses leave in order. Only Produce requests overlap with later ones; any other
-request blocks the connection until it has its response, as in Kafka. A request that has arrived whole is served even if
-the client has gone, because a producer with `acks=0` closes without waiting.
+Requests start in order, and their responses leave in order. Produce requests overlap with later ones, and consecutive
+offset queries with each other. Any other request blocks the connection until it has its response, as in Kafka. A
+request that has arrived whole is served even if the client has gone, because a producer with `acks=0` closes without
+waiting.
 """
 
 from __future__ import annotations
@@ -107,6 +108,16 @@ class _Pending:
     response: list[bytes] | None = None
 
 
+def _is_offset_query(api: Api, body: Message) -> bool:
+    """Whether a request only asks for an offset of one partition.
+
+    librdkafka sends such a request for each partition that has a new leader, and each waits for that one's recovery.
+    """
+    if api.name not in ("ListOffsets", "OffsetForLeaderEpoch"):
+        return False
+    return len(body["topics"]) == 1 and len(body["topics"][0]["partitions"]) == 1
+
+
 class Connection(asyncio.Protocol):
     """Reads one client's requests, dispatches them and writes the responses. An error closes only this connection."""
 
@@ -134,8 +145,10 @@ class Connection(asyncio.Protocol):
         """The bytes of unsent responses that are charged to the `sending` pool."""
         self._pending: deque[_Pending] = deque()
         self._blocking: asyncio.Task[None] | None = None
+        self._queries = 0
+        """The number of offset queries in flight. No other request starts meanwhile."""
         self._decoded: tuple[Api, str, Message] | None = None
-        """The API, client id and body of the next request, if it was decoded incrementally."""
+        """The API, client id and body of the next request, if it was decoded before it could start."""
         self._coding = 0
         """The number of messages being decoded or encoded incrementally. No request starts meanwhile."""
         self._reading = self._writable = True
@@ -342,6 +355,9 @@ class Connection(asyncio.Protocol):
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + total)
         if decoded is None:
             return False
+        if self._queries and not _is_offset_query(decoded[0], decoded[2]):
+            self._decoded = decoded
+            return False
         self._decoded = None
         self._consume(total)
         self._start(key, version, correlation_id, *decoded)
@@ -426,6 +442,9 @@ class Connection(asyncio.Protocol):
             self._authenticate(api.name == "SaslHandshake", request, reply)
         elif self._lost and api.name in _LONG_POLLS:
             reply(None)
+        elif _is_offset_query(api, body):
+            self._queries += 1
+            self._service.tasks.spawn(self._query(api, request, reply), name=api.name)
         else:
             self._polling = api.name in _LONG_POLLS
             self._blocking = self._service.tasks.spawn(self._handle(api, request, reply), name=api.name)
@@ -441,15 +460,23 @@ class Connection(asyncio.Protocol):
         self._process()
 
     async def _handle(self, api: Api, request: Request[Any], reply: Reply) -> None:
-        try:
-            outcome: Message | CloseConnection = await self._service.handlers[api.name](request)
-        except (CloseConnection, BookKeeperError) as error:  # the client then retries, perhaps at another broker
-            outcome = CloseConnection(f"cannot serve {api.name}: {error}")
-        except Exception as error:
-            log.exception("unexpected error in %s from %s", api.name, self._host)
-            outcome = CloseConnection(f"cannot serve {api.name}: {error!r}")
+        outcome = await self._outcome(api, request)
         self._blocking = None
         reply(outcome)
+
+    async def _query(self, api: Api, request: Request[Any], reply: Reply) -> None:
+        outcome = await self._outcome(api, request)
+        self._queries -= 1
+        reply(outcome)
+
+    async def _outcome(self, api: Api, request: Request[Any]) -> Message | CloseConnection:
+        try:
+            return await self._service.handlers[api.name](request)
+        except (CloseConnection, BookKeeperError) as error:  # the client then retries, perhaps at another broker
+            return CloseConnection(f"cannot serve {api.name}: {error}")
+        except Exception as error:
+            log.exception("unexpected error in %s from %s", api.name, self._host)
+            return CloseConnection(f"cannot serve {api.name}: {error!r}")
 
     def _authenticate(self, handshake: bool, request: Request[Any], reply: Reply) -> None:
         service, offered = self._service, self._service.config.mechanisms(self._listener)

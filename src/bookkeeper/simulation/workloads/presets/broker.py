@@ -76,6 +76,7 @@ class BrokerWorkload(Preset):
         """Maps each acknowledged record's value to its (partition, offset). The offset is -1 if the broker reported
         none, which can happen for a resent batch."""
         self.fetched: dict[tuple[int, int], bytes | None] = {}
+        self.reported_ends = [0] * PARTITIONS
         self.committed = [0] * PARTITIONS
         self.commits_sent: set[tuple[int, int]] = set()
         self.producers: dict[SimulatedProducer, tuple[str, int]] = {}
@@ -230,6 +231,8 @@ class BrokerWorkload(Preset):
         session = FetchSession(client, self.brokers.address(name), TOPIC)
         while True:
             await asyncio.sleep(self.rng.uniform(0, 1))
+            if self.rng.random() < 0.2:
+                await self._query_ends(client, name)
             offsets = {index: at for index, at in enumerate(positions) if self.rng.random() < 0.9}
             served = self.brokers.running[name].partitions.open if name in self.brokers.running else {}
             due = {n for n, at in offsets.items() if (TOPIC, n) in served and served[TOPIC, n].log.end > at}
@@ -244,6 +247,21 @@ class BrokerWorkload(Preset):
                 with suppress(RequestFailed):
                     positions[index] += self._note_fetched(index, offsets[index], checked(result)["records"])
                     self.counts["incremental fetches"] += session.epoch > 1
+
+    async def _query_ends(self, client: KafkaClient, name: str) -> None:
+        """Ask a broker for each partition's latest offset in a request of its own, all at once, as librdkafka does."""
+        wanted = ({"partition_index": index, "timestamp": -1} for index in range(PARTITIONS))
+        queries = [[{"name": TOPIC, "partitions": [each]}] for each in wanted]
+        try:
+            connection = await client.connect(self.brokers.address(name))
+            async with asyncio.timeout(client.timeout):
+                for index, response in enumerate([connection.send("ListOffsets", topics=each) for each in queries]):
+                    with suppress(RequestFailed):
+                        end = checked((await response)["topics"][0]["partitions"][0])["offset"]
+                        self.reported_ends[index] = max(self.reported_ends[index], end)
+                        self.counts["pipelined offset queries"] += 1
+        except OSError:
+            client.reset()
 
     def _note_fetched(self, partition: int, offset: int, records: dict[int, KafkaRecord]) -> int:
         if list(records) != list(range(offset, offset + len(records))):
@@ -379,6 +397,8 @@ class BrokerWorkload(Preset):
                 offset += await self._fetch(client, partition, offset)
             async with namespace.open_reader(stream, tail=False) as reader:
                 logs.append([record.value async for record in reader])
+            if end < self.reported_ends[partition]:
+                raise Violation(f"the latest offset of {stream} fell from {self.reported_ends[partition]} to {end}")
             if end != len(logs[-1]):
                 raise Violation(f"{stream} has {len(logs[-1])} records, but its latest offset is {end}")
             if findings := [finding async for each in namespace.verify(stream) for finding in each.findings]:
