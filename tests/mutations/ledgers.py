@@ -31,7 +31,6 @@ from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.client import recovery as client_recovery
 from bookkeeper.client import writable as client_writable
-from bookkeeper.client import writer as client_writer
 from bookkeeper.client.adds import active as client_appending
 from bookkeeper.client.adds import encoding as client_encoding
 from bookkeeper.client.adds import metadata_changes as client_metadata_changes
@@ -121,19 +120,19 @@ def entries_carry_the_lac_plus_one(monkeypatch: pytest.MonkeyPatch) -> None:
 @mutation(Seeds(faults=OUTAGES))
 def new_fragment_begins_after_the_last_push(monkeypatch: pytest.MonkeyPatch) -> None:
     """ACT-7: a new fragment begins right after the LAC."""
-    original = client_writer.LedgerWriter._store_ensemble
+    original = client_metadata_changes.EnsembleChange._changed
 
-    async def change(self: Any, ask: Any) -> None:
-        with pytest.MonkeyPatch.context() as inside:
+    def changed(self: Any, current: LedgerMetadata) -> LedgerMetadata:
+        with pytest.MonkeyPatch.context() as inside:  # never across an await: overlapping patches would not be undone
             with_ensemble = LedgerMetadata.with_ensemble
             inside.setattr(
                 LedgerMetadata,
                 "with_ensemble",
                 lambda metadata, first, members: with_ensemble(metadata, self._adds.window.lap + 1, members),
             )
-            await original(self, ask)
+            return original(self, current)
 
-    monkeypatch.setattr(client_writer.LedgerWriter, "_store_ensemble", change)
+    monkeypatch.setattr(client_metadata_changes.EnsembleChange, "_changed", changed)
 
 
 @mutation(Seeds(faults=OUTAGES), stage=Stage.MANUAL)
