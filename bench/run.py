@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import platform
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -33,6 +34,7 @@ class Run:
         self._held = ExitStack()
         self._shared: dict[object, Any] = {}
         self._shared_held = ExitStack()
+        self._directories: list[Path] = []
 
     @property
     def baseline(self) -> System:
@@ -54,7 +56,9 @@ class Run:
 
     def directory(self) -> Path:
         """Return a new directory, which is deleted when the part ends."""
-        return Path(self.hold(tempfile.TemporaryDirectory(prefix="data-", dir=self.options.directory)))
+        directory = Path(self.hold(tempfile.TemporaryDirectory(prefix="data-", dir=self.options.directory)))
+        self._directories.append(directory)
+        return directory
 
     def shared(self, start: Callable[[Run], T]) -> T:
         """Return `start(self)`, which is called once. What it holds stays until a part fails or the run ends."""
@@ -99,12 +103,17 @@ class Run:
         log(name)
         began, stolen = time.monotonic(), meter.host_seconds()["stolen s"]
         self.results.failures.pop(name, None)
+        evidence = ""
         try:
             with self._held:
-                part(self)
+                try:
+                    part(self)
+                except Exception:
+                    evidence = self._keep_evidence()
+                    raise
         except Exception as error:
             traceback.print_exc()
-            self.results.failures[name] = f"{type(error).__name__}: {error}"[:500]
+            self.results.failures[name] = f"{type(error).__name__}: {error}"[:500] + evidence
             self._shared.clear()
             self._shared_held.close()
         seconds, stolen = time.monotonic() - began, meter.host_seconds()["stolen s"] - stolen
@@ -112,6 +121,17 @@ class Run:
         if stolen > max(1.0, STOLEN_SHARE * seconds * (os.cpu_count() or 1)):
             self.results.notes.append(f"The hypervisor took {stolen:.1f} s of the cores' time during: {name}")
         return name not in self.results.failures
+
+    def _keep_evidence(self) -> str:
+        """Save the servers' logs from deletion, and say where they are and whether the disk was full."""
+        kept = Path(self.options.directory) / "failed"
+        for directory in self._directories:
+            for path in list(directory.rglob("*.txt")):
+                target = kept / path.relative_to(directory.parent)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                path.rename(target)  # a copy could fail on a full disk
+        disk = shutil.disk_usage(self.options.directory)
+        return f" (The disk had {disk.free / 1e9:.1f} GB free. Any server logs are in {kept}.)"
 
 
 def log(text: str) -> None:

@@ -91,6 +91,27 @@ def test_a_failed_part_is_reported_and_the_next_gets_new_servers(parts, main, tm
     assert "**b failed:** RuntimeError: no bookies" in (tmp_path / "fake.md").read_text()
 
 
+def test_a_failed_part_keeps_its_logs_and_reports_the_free_space_before_its_data_is_deleted(
+    parts, main, tmp_path, monkeypatch
+):
+    def disk_usage(_):
+        return SimpleNamespace(free=2e8 if list(tmp_path.glob("data-*/0.log")) else 8e10)
+
+    def fail(run):
+        directory = run.directory()
+        (directory / "bookie").mkdir()
+        (directory / "bookie/log.txt").write_text("read-only")
+        (directory / "0.log").write_text("entries")
+        raise RuntimeError("no bookies")
+
+    monkeypatch.setattr("bench.run.shutil.disk_usage", disk_usage)
+    parts |= {"a": lambda run: (run.directory() / "log.txt").write_text("fine"), "b": fail}
+    assert main() == 1
+    assert "no bookies (The disk had 0.2 GB free." in (tmp_path / "fake.md").read_text()
+    assert [path.read_text() for path in (tmp_path / "failed").rglob("*.*")] == ["read-only"]
+    assert not list(tmp_path.glob("data-*"))
+
+
 def test_the_report_names_a_part_with_stolen_time(parts, main, tmp_path, monkeypatch):
     host = {"stolen s": 7.0}
     monkeypatch.setattr(meter, "host_seconds", host.copy)
