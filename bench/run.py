@@ -125,13 +125,17 @@ class Run:
     def _keep_evidence(self) -> str:
         """Save the servers' logs from deletion, and say where they are and whether the disk was full."""
         kept = Path(self.options.directory) / "failed"
-        for directory in self._directories:
-            for path in list(directory.rglob("*.txt")):
-                target = kept / path.relative_to(directory.parent)
-                target.parent.mkdir(parents=True, exist_ok=True)
-                path.rename(target)  # a copy could fail on a full disk
+        logs = f"Any server logs are in {kept}"
+        try:
+            for directory in self._directories:
+                for path in list(directory.rglob("*.txt")):
+                    target = kept / path.relative_to(directory.parent)
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    path.rename(target)  # a copy could fail on a full disk
+        except OSError as error:  # must not replace the part's own error
+            logs = f"Not all server logs could be kept: {error}"
         disk = shutil.disk_usage(self.options.directory)
-        return f" (The disk had {disk.free / 1e9:.1f} GB free. Any server logs are in {kept}.)"
+        return f" (The disk had {disk.free / 1e9:.1f} GB free. {logs}.)"
 
 
 def log(text: str) -> None:

@@ -112,6 +112,19 @@ def test_a_failed_part_keeps_its_logs_and_reports_the_free_space_before_its_data
     assert not list(tmp_path.glob("data-*"))
 
 
+def test_logs_that_cannot_be_kept_do_not_hide_why_the_part_failed(parts, main, tmp_path):
+    def fail(run):
+        (run.directory() / "log.txt").write_text("read-only")
+        (tmp_path / "failed").touch()  # mkdir fails, as on a full disk
+        raise RuntimeError("no bookies")
+
+    parts |= {"a": fail}
+    assert main() == 1
+    report = (tmp_path / "fake.md").read_text()
+    assert "RuntimeError: no bookies (The disk had" in report
+    assert "Not all server logs could be kept" in report
+
+
 def test_the_report_names_a_part_with_stolen_time(parts, main, tmp_path, monkeypatch):
     host = {"stolen s": 7.0}
     monkeypatch.setattr(meter, "host_seconds", host.copy)
