@@ -37,11 +37,12 @@ async def start_repair(s, **settings):
     return found
 
 
-async def start_brokers(s):
+async def start_brokers(s, proxy=None):
     brokers = {}
-    for name in BOOKIES:
+    for port, name in enumerate(BOOKIES, 9001):
         namespace = await namespace_on(s, host := f"broker-{name}", machineId=name)
-        config = BrokerConfiguration.from_mapping({"listeners": f"PLAINTEXT://{host}:9092", **SETTINGS})
+        advertised = {"advertised.listeners": f"PLAINTEXT://{proxy}:{port}"} if proxy else {}
+        config = BrokerConfiguration.from_mapping({"listeners": f"PLAINTEXT://{host}:9092", **advertised, **SETTINGS})
         brokers[name] = Broker(namespace, config)
         await s.on(host, brokers[name].start())
     await s.on(host, namespace.topics.create("t", 6))
@@ -199,5 +200,29 @@ def test_recovery_marks_the_ledger_of_a_killed_writer_unless_every_member_is_com
         await Healer(s, "repair-b3").start()
         await s.until(lambda: all(s.tap.promises["b1"].has(writer.id, each) for each in range(10)), 10)
         assert await bad_copies(s, bk, writer.id) == []
+
+    play(scenario)
+
+
+def test_a_demotion_ends_although_the_machines_bookie_is_down():
+    async def scenario(s):
+        _, brokers, load = await start_repair(s), await start_brokers(s), await Load.start(s)
+        s.world.set_interface_bandwidth("b1", OFFERED / 10)
+        await s.until(lambda: leaders(brokers) == {"b2", "b3"}, 30)
+        await asyncio.sleep(HOLD_SECONDS)
+        await s.cluster.stop_bookie("b1")
+        s.world.set_interface_bandwidth("b1", math.inf)
+        await s.until(lambda: leaders(brokers) == {*BOOKIES}, 3 * HOLD_SECONDS)
+        assert await diagnosis(s, load.bk) == []
+
+    play(scenario)
+
+
+def test_a_demoted_broker_gives_way_to_those_that_advertise_the_same_host():
+    async def scenario(s):
+        _, brokers, _ = await start_repair(s), await start_brokers(s, "proxy"), await Load.start(s)
+        await s.until(lambda: leaders(brokers) == {*BOOKIES})
+        s.world.set_interface_bandwidth("b1", OFFERED / 10)
+        await s.until(lambda: leaders(brokers) == {"b2", "b3"}, 30)
 
     play(scenario)

@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from ..client.client import BookKeeper
 from ..errors import BKError, MetadataError
@@ -25,16 +25,32 @@ from .link_probe import has_slow_link
 
 log = logging.getLogger(__name__)
 
-ROUND_SECONDS, PROBE_INTERVAL_SECONDS = 1.0, 3.0
+ROUND_SECONDS = 1.0
+PROBE_INTERVAL_SECONDS = 3.0
 MAX_SUSPECTS = 3
 
-HOLD_SECONDS, MAX_RELAPSES, RELAPSE_SECONDS = 30.0, 5, 3600.0
-"""A machine stays demoted until few have found it slow for the first time. That doubles with each relapse: another
-demotion within the last time."""
+EVIDENCE_SECONDS = 5 * PROBE_INTERVAL_SECONDS
+"""A probe's result counts this long while the next probes fail, as some do on a very slow link."""
+
+HOLD_SECONDS = 30.0
+"""A demotion ends this long after a majority last found the machine slow."""
+RELAPSE_SECONDS = 3600.0
+"""Another demotion of the machine within this time doubles the hold."""
+MAX_RELAPSES = 5
+"""So the longest hold is 16 minutes."""
+
+
+class _Evidence(NamedTuple):
+    slow_probes: int
+    """How many probes in a row have found the machine slow."""
+    probed_at: float
 
 
 class Judge:
-    """Decides which machine is demoted, as seen from the machine `own`. No I/O."""
+    """Decides which machine is demoted, as seen from the machine `own`. No I/O.
+
+    A demoted machine is *slow* while a majority finds it so, and then *held* until the hold time has passed.
+    """
 
     def __init__(self, own: str) -> None:
         self.demoted: str | None = None
@@ -48,22 +64,31 @@ class Judge:
     ) -> None:
         """`machines` are all that have a bookie, and `running` those with a registered one."""
         slow = [each for each in machines if _is_slow(each, observations, machines)]
-        current = demoted_in(observations) or self.demoted
-        if current not in slow and not (current and current == self.demoted and now < self._slow_at + self._hold):
-            current = slow[0] if len(slow) == 1 and current in (None, self.demoted) else None
-        others = {*machines} - {current}
-        if current == self._own or current not in machines or not others <= {*running}:
-            current = None
-        if current is not None and current != self.demoted:
-            is_relapse = current == self._last and now < self._slow_at + RELAPSE_SECONDS
-            self._last, self._relapses = current, min(self._relapses + 1, MAX_RELAPSES) if is_relapse else 0
-        self.demoted = current
-        if current in slow:
+        chosen = self._choose(now, slow, published=demoted_in(observations))
+        if chosen is not None and not self._can_be_spared(chosen, machines=machines, running=running):
+            chosen = None
+        if chosen is not None and chosen != self.demoted:
+            is_relapse = chosen == self._last and now < self._slow_at + RELAPSE_SECONDS
+            self._relapses = min(self._relapses + 1, MAX_RELAPSES) if is_relapse else 0
+            self._last = chosen
+        self.demoted = chosen
+        if chosen in slow:
             self._slow_at = now
 
-    @property
-    def _hold(self) -> float:
-        return HOLD_SECONDS * (1 << self._relapses)
+    def _choose(self, now: float, slow: Sequence[str], published: str | None) -> str | None:
+        current = published or self.demoted
+        if current in slow:
+            return current
+        if current != self.demoted:  # another machine holds it, and ends its demotion
+            return None
+        is_held = current is not None and now < self._slow_at + HOLD_SECONDS * (1 << self._relapses)
+        if is_held:
+            return current
+        return slow[0] if len(slow) == 1 else None
+
+    def _can_be_spared(self, machine: str, *, machines: Collection[str], running: Collection[str]) -> bool:
+        others_run = all(each in running for each in machines if each != machine)
+        return machine != self._own and machine in machines and others_run
 
 
 def _is_slow(machine: str, observations: Sequence[Observation], machines: Collection[str]) -> bool:
@@ -83,7 +108,7 @@ class Demotion:
         self._has_reports = False
         self._changed = asyncio.Event()
         self._probed_at = -math.inf
-        self._slow_probes: dict[str, int] = {}  # how many in a row
+        self._evidence: dict[str, _Evidence] = {}
 
     async def run(self) -> NoReturn:
         try:
@@ -142,19 +167,32 @@ class Demotion:
             log.warning("machine %s is no longer demoted", before)
         if judge.demoted != before and judge.demoted:
             log.warning("machine %s is slow, and is demoted: see docs/recover/slow-bookie.md", judge.demoted)
-        slow = [machine for machine, count in self._slow_probes.items() if count > 1]
+        slow = [machine for machine, evidence in self._evidence.items() if evidence.slow_probes > 1]
         await self._observations.publish(Observation(self._own, slow, judge.demoted))
         return bool(suspects or self._seen)
 
     async def _probe(self, suspects: Sequence[str], bookies: Mapping[str, BookieId]) -> None:
-        """Compare each suspect's link with that of a third machine, because this machine's may be the slow one."""
-        counts = {}
+        """Renew the evidence against the suspects, and forget all other evidence."""
+        renewed = {}
         for machine in [each for each in suspects if each != self._own][:MAX_SUSPECTS]:
-            counts[machine] = self._slow_probes.get(machine, 0)
-            thirds = [each for each in sorted(bookies) if each not in (machine, self._own)]
-            if machine in bookies and thirds:
-                third = self._runtime.random("probes").choice(thirds)
-                with suppress(BKError):  # a bookie that is down is not slow
-                    is_slow = await has_slow_link(self._context, bookies[machine], bookies[third])
-                    counts[machine] = counts[machine] + 1 if is_slow else 0
-        self._slow_probes, self._probed_at = counts, self._runtime.now()
+            before = self._evidence.get(machine, _Evidence(0, -math.inf))
+            is_slow = await self._has_slow_link(machine, bookies)
+            now = self._runtime.now()
+            if is_slow:
+                renewed[machine] = _Evidence(before.slow_probes + 1, now)
+            elif is_slow is None and now < before.probed_at + EVIDENCE_SECONDS:
+                renewed[machine] = before
+        self._evidence = renewed
+        self._probed_at = self._runtime.now()
+
+    async def _has_slow_link(self, machine: str, bookies: Mapping[str, BookieId]) -> bool | None:
+        """Compare a machine's link with that of a third one, because this machine's may be the slow one. Return None if
+        either cannot be probed."""
+        thirds = [each for each in sorted(bookies) if each not in (machine, self._own)]
+        if machine not in bookies or not thirds:
+            return None
+        third = self._runtime.random("probes").choice(thirds)
+        try:
+            return await has_slow_link(self._context, bookies[machine], bookies[third])
+        except BKError:
+            return None

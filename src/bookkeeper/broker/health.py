@@ -77,8 +77,8 @@ class Health:
 
     def _step_aside_or_return(self) -> None:
         cluster, cut_off = self._cluster, {each.address for each in self._others if each.is_cut_off}
-        host = cluster.address.rpartition(":")[0]  # another broker of this machine leaves too
-        others = (node.address for node in cluster.brokers.values() if node.address.rpartition(":")[0] != host)
+        machine = self._namespace.client.context.config.machineId  # another broker of this machine leaves too
+        others = (node.address for node in cluster.brokers.values() if node.machine != machine)
         demoted = self._is_machine_demoted and not cut_off.issuperset(others)
         if demoted and not cluster.demoted:
             log.warning("broker %d gives up its partitions and groups while its machine is demoted", cluster.node_id)

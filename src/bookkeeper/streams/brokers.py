@@ -47,6 +47,8 @@ class Node(NamedTuple):
     """Whether it enforces ACLs."""
     tls: list[str] | None = None
     """The names of its listeners with TLS. Unknown below level 3."""
+    machine: str | None = None
+    """Its `machineId`, if it has one."""
 
     @property
     def address(self) -> str:
@@ -58,7 +60,11 @@ class Node(NamedTuple):
 
 
 _FORMAT = RecordFormat(
-    Node, "broker registration", error=StreamMetadataError, optional=["level", "acls", "tls"], transient=["path"]
+    Node,
+    "broker registration",
+    error=StreamMetadataError,
+    optional=["level", "acls", "tls", "machine"],
+    transient=["path"],
 )
 
 

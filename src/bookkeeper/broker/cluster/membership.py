@@ -371,7 +371,10 @@ class Cluster:
         for _ in range(MAX_ATTEMPTS):
             await self.refresh()
             self.node_id = (await self._node_ids.update(self._claim_id))[self.address]
-            data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls, tls=self._tls).encode()
+            machine = self._namespace.client.context.config.machineId or None
+            data = Node(
+                self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls, tls=self._tls, machine=machine
+            ).encode()
             self._registration = await self._tree.create_ephemeral(
                 self._directory, lambda session: f"broker-{session:x}-", data
             )
