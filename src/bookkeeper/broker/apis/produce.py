@@ -157,7 +157,8 @@ class ProducerApis:
         else:
             partition.writes.ended()
             self._retries.stored(attempt)
-            result["base_offset"], result["log_append_time_ms"] = outcome, batch.append_time
+            result["base_offset"] = outcome
+            result["log_append_time_ms"] = batch.reported_time
             self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
         produce.finish_one()
 

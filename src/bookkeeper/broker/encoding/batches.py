@@ -17,6 +17,7 @@ from ...streams.formats.kafka_batch import CODEC_BITS, GZIP, LOG_APPEND_TIME, LZ
 from ...streams.formats.summary import BatchSummary
 from ...topics.admission import Admission, Clock, Fault, Violation
 from ..errors import Code, KafkaError
+from . import lz4_frames
 from .produced import MAGIC, UNCOUNTED, ProducedBatch
 
 PREFIX = Struct(">qii")
@@ -109,8 +110,16 @@ def check_batch(
         _reconsider(violation, admission, totals, agreed_time())
     if times is None:
         batch.append_time = batch.base_time = summary.first_time = summary.max_time = now_ms
-    if times is None or batch.attributes != codec:
-        _rewrite_header(batch)
+        batch.reported_time = now_ms
+    if not is_portable(codec, data):
+        _rewrite(batch, compress(codec, batch.records))
+    elif times is None or batch.attributes != codec or batch.max_time != summary.max_time:
+        _rewrite(batch, data[HEADER_SIZE:])
+
+
+def is_portable(codec: int, batch: bytes | memoryview) -> bool:
+    """Return whether every client that knows a batch's codec can decompress it."""
+    return codec != LZ4 or lz4_frames.is_portable(memoryview(batch)[HEADER_SIZE:])
 
 
 def _reconsider(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
@@ -127,12 +136,13 @@ def _refusal(violation: Violation) -> KafkaError:
     return KafkaError(_CODES[violation.fault], violation.message)
 
 
-def _rewrite_header(batch: ProducedBatch) -> None:
-    """Give a batch the attributes and times that consumers get. They never see a transaction."""
+def _rewrite(batch: ProducedBatch, body: bytes) -> None:
+    """Give a batch this body, and the attributes and times that consumers get. They never see a transaction."""
     batch.transactional_id = "" if batch.attributes & _TRANSACTIONAL else None
-    flags, times = batch.codec | LOG_APPEND_TIME * (batch.append_time >= 0), (batch.base_time, batch.summary.max_time)
+    flags = batch.codec | (LOG_APPEND_TIME if batch.append_time >= 0 else 0)
+    times = batch.base_time, batch.summary.max_time
     identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
-    batch.data = _assemble(0, 0, _FIELDS.pack(flags, batch.last_delta, *times, *identity), batch.data[HEADER_SIZE:])
+    batch.data = _assemble(0, 0, _FIELDS.pack(flags, batch.last_delta, *times, *identity), body)
     if batch.start:
         batch.records = batch.data
 

@@ -31,6 +31,8 @@ class ProducedBatch:
         self.summary = _NO_RECORDS
         self.append_time = -1
         """The timestamp of all records on a topic with `LogAppendTime`, else -1."""
+        self.reported_time = -1
+        """The append time for the response. For a retry, it is that of the stored records, or -1 if unknown."""
         self.transactional_id: str | None = None
         """Set for a batch in a transaction. It is empty until the request's id is filled in."""
         self.is_oldest = False
@@ -44,6 +46,7 @@ class ProducedBatch:
         self.codec = self.attributes & 7
         self.last_delta = int(read_i32_be(data, 23)) if known else 0
         self.base_time = int(read_i64_be(data, 27)) if known else 0
+        self.max_time = int(read_i64_be(data, 35)) if known else 0
         self.producer_id = int(read_i64_be(data, 43)) if known else -1
         """Negative unless the producer is idempotent."""
         self.producer_epoch = int(read_i16_be(data, 51)) if known else -1

@@ -154,8 +154,11 @@ class Appender:
                     done(error)
                 return
             if stored == batch.record_count:
+                batch.reported_time = self._accepted.append_time(batch.producer_id, batch.sequence)
                 self._when_durable(done, offset)
                 return
+            if stored:  # its two parts get different times
+                batch.reported_time = -1
             marker = BatchMarker(*identity, stored, serial)
         append = _Append(self, batch, marker, self._next_offset, floor if floor > 0 else 0, done)
         self.writer.append(append)
@@ -165,7 +168,8 @@ class Appender:
             assert self.writer.transactional
             self._stable.appended(TransactionKey(batch.producer_id, serial), append.offset, self._next_offset)
         if marker is not None:
-            append.result = self._accepted.add(marker, append.count, append.offset, self._clock.cached().latest)
+            now_ms = self._clock.cached().latest
+            append.result = self._accepted.add(marker, append.count, append.offset, now_ms, batch.reported_time)
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
         """Return the error to send if a produced batch does not fit the stream writer's codec or schema, else None."""

@@ -20,7 +20,7 @@ from ...streams.formats.records import encode_record, encode_records
 from ...streams.formats.stored import StoredRecords
 from ...streams.formats.transcode import RecordsBuilder, has_record_sets
 from ...topics.partition_reader import SegmentRead
-from ..encoding.batches import HEADER_SIZE, build_batch, with_offset
+from ..encoding.batches import HEADER_SIZE, build_batch, is_portable, with_offset
 
 BATCH_BYTES = 128 << 10
 """A batch ends with the entry that takes it to this size, so that it is finished while it is in the CPU's cache."""
@@ -122,7 +122,9 @@ class BatchCollector:
         """Serve a producer's batch as it is stored, or note that it does not fit. Return False to rebuild it."""
         start, position, count = locate(stored := open_unconverted(entry))
         first, size, options = self._segment.sequence_id + position, len(stored) - start, self.options
-        is_readable = self._keyed and (options.zstd or producer_codec(entry) != ZSTD)
+        codec = producer_codec(entry)
+        batch = memoryview(stored)[start:]
+        is_readable = self._keyed and (options.zstd or codec != ZSTD) and is_portable(codec, batch)
         if not is_readable or first != self.offset or self.visibility.hidden(first, first + count):
             return False
         if first >= self._stop or self.size + size > options.max_bytes:
@@ -130,7 +132,7 @@ class BatchCollector:
             return self.full  # alone, it is cut to the limit
         if self._records.span:
             self.finish()
-        self._done.append(with_offset(memoryview(stored)[start:], first, self.epoch))
+        self._done.append(with_offset(batch, first, self.epoch))
         self._done_bytes += size
         self._stored_bytes += size
         self._body_bytes += size

@@ -39,3 +39,8 @@ class ProducerTable(ProducerState):
             message = f"producer {producer_id} sent sequence number {sequence} instead of {expected}"
             raise KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER, message)
         return 0, -1
+
+    def append_time(self, producer_id: int, sequence: int) -> int:
+        """Return the time that the records of a stored batch were given, or -1 if there is none or it is unknown."""
+        batches = reversed(self._producers[producer_id].batches)
+        return next(batch.append_time for batch in batches if batch.sequence == sequence)

@@ -56,6 +56,8 @@ class _Batch(NamedTuple):
     """The number of stored records: less than `size` after a partial write."""
     offset: int
     """The offset of the first record; -1 if other records came between the batch's parts."""
+    append_time: int = -1
+    """The time that the broker gave all its records, or -1. A snapshot does not have it."""
 
 
 class _Producer(NamedTuple):
@@ -81,7 +83,7 @@ class ProducerState:
     def __len__(self) -> int:
         return len(self._producers)
 
-    def add(self, marker: BatchMarker, records: int, offset: int, now_ms: int) -> int:
+    def add(self, marker: BatchMarker, records: int, offset: int, now_ms: int, append_time: int = -1) -> int:
         """Record a stored batch so that its retries are detected. Return its base offset, or -1 if that is unknown."""
         known, batches = 0, tuple[_Batch, ...]()
         if (old := self._producers.pop(marker.producer_id, None)) is not None and old.epoch == marker.epoch:
@@ -89,7 +91,7 @@ class ProducerState:
         if marker.skipped:
             torn, batches = batches[-1:], batches[:-1]
             offset = torn[0].offset if torn and torn[0].offset + marker.skipped == offset else -1
-        batch = _Batch(marker.sequence, marker.size, marker.skipped + records, offset)
+        batch = _Batch(marker.sequence, marker.size, marker.skipped + records, offset, append_time)
         self._producers[marker.producer_id] = _Producer(
             marker.epoch, min(known + records, SEQUENCES // 2), now_ms, (*batches[1 - REMEMBERED_BATCHES :], batch)
         )
@@ -135,7 +137,7 @@ class ProducerState:
         parts = [SNAPSHOT, _FORGOTTEN.pack(self._forgotten)]
         for producer_id, (epoch, known, time_ms, batches) in self._producers.items():
             parts.append(_PRODUCER.pack(producer_id, epoch, known, time_ms, len(batches)))
-            parts += [_BATCH.pack(*batch) for batch in batches]
+            parts += [_BATCH.pack(each.sequence, each.size, each.stored, each.offset) for each in batches]
         return b"".join(parts)
 
     @classmethod
@@ -144,6 +146,6 @@ class ProducerState:
         while at < len(payload):
             producer_id, epoch, known, time_ms, count = _PRODUCER.unpack_from(payload, at)
             start, at = at + _PRODUCER.size, at + _PRODUCER.size + count * _BATCH.size
-            batches = tuple(map(_Batch._make, _BATCH.iter_unpack(payload[start:at])))
+            batches = tuple(_Batch(*fields) for fields in _BATCH.iter_unpack(payload[start:at]))
             table._producers[producer_id] = _Producer(epoch, known, time_ms, batches)
         return table

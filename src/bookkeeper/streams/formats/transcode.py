@@ -26,6 +26,7 @@ ROW_PREFIX_BYTES: Final = 10
 BATCH_HEADER: Final = 61
 """The bytes of a Kafka batch before its records."""
 
+_NO_TIMESTAMP: Final = -1
 _RECORD_HEADER: Final = 20
 _KV1: Final = 0x4B560100
 _KEY: Final = 1
@@ -122,6 +123,7 @@ class Summary:
     def __init__(self) -> None:
         self.first_time: i64 = 0
         self.min_time: i64 = MAX_TIMESTAMP
+        """Of the records that have a timestamp, since only those are subject to a topic's limits."""
         self.max_time: i64 = -MAX_TIMESTAMP
         self.largest: i64 = 0
         """An upper bound for the size of each kv1 payload."""
@@ -155,7 +157,9 @@ def validate(data: bytes, start: int, count: int, base_time: int) -> Summary:
         stored = 12 + max(value, 0) + (end - headers_start if headers else 0)
         summary.largest = max(summary.largest, stored if key < 0 else stored + _varint_size(key) + key)
         summary.first_time = summary.first_time if index else time
-        summary.min_time, summary.max_time = min(summary.min_time, time), max(summary.max_time, time)
+        summary.max_time = max(summary.max_time, time)
+        if time != _NO_TIMESTAMP:
+            summary.min_time = min(summary.min_time, time)
         summary.values_only = summary.values_only and key < 0 and value >= 0 and not headers
         summary.all_keyed = summary.all_keyed and key >= 0
     if source.at != source.end:
