@@ -6,12 +6,11 @@ Added partitions move keys. A key's records before those ends precede its other 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
-from ..errors import BookKeeperError, StreamMetadataError
+from ..errors import BKError, StreamMetadataError, StreamStateError
 from ..metadata.walking import gather_bounded
 from ..record_format import RecordFormat, Style
 from ..streams.errors import StreamEmptyError
@@ -20,10 +19,8 @@ from ..streams.stream import Stream
 from .lists import Keyed, OrderedList
 from .topic import Topic
 
-log = logging.getLogger(__name__)
-
 MAX_BYTES = 500_000
-READ_SECONDS = 5.0
+READ_SECONDS = 15.0
 CONCURRENT_STREAMS = 32
 
 
@@ -62,13 +59,8 @@ class Growths(OrderedList[_Record]):
         return [ends for topic_id, ends in (await self.read()).growths if topic_id == topic.id]
 
     async def record(self, topic: Topic) -> None:
-        """Store the present ends. Unreadable partitions are only logged, so that a topic can grow without bookies."""
-        try:
-            async with asyncio.timeout(READ_SECONDS):
-                ends = list(await gather_bounded(self._end, topic.streams, CONCURRENT_STREAMS))
-        except (BookKeeperError, TimeoutError) as error:
-            log.warning("topic %s: cannot read its end, so tables order its moved keys by time: %r", topic.name, error)
-            return
+        """Store the present ends. Raises `StreamStateError` if a partition cannot be read."""
+        ends = list(await gather_bounded(self._end, topic.streams, CONCURRENT_STREAMS))
 
         async def extended(old: _Record) -> _Record:
             new = _Record([*old.growths, (topic.id, ends)])
@@ -89,8 +81,16 @@ class Growths(OrderedList[_Record]):
         await self.update(pruned)
 
     async def _end(self, name: str) -> int:
-        await (await Stream.load(self._namespace.context, name)).abandoned().wait_until_visible()
         try:
-            return (await self._namespace.last(name)).sequence_id + 1
+            async with asyncio.timeout(READ_SECONDS):
+                abandoned = (await Stream.load(self._namespace.context, name)).abandoned()
+                await abandoned.recover()  # a dead writer's last records would never become visible
+                await abandoned.wait_until_visible()
+                return (await self._namespace.last(name)).sequence_id + 1
         except StreamEmptyError:
             return 0
+        except (BKError, TimeoutError) as error:
+            raise StreamStateError(
+                f"no partition is added while the end of {name} cannot be read ({str(error) or 'timed out'}), because "
+                "tables could then apply a moved key's records in the wrong order: start its bookies, and try again"
+            ) from error

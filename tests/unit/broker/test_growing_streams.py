@@ -41,6 +41,7 @@ async def test_the_stream_stays_partition_0_with_its_offsets_and_policy(k):
         await k.restart()
     topic = await k.topics.get("t")
     assert (topic.id, topic.streams, await k.committed()) == (before.id, ["t", "t/1", "t/2"], 1)
+    assert await k.topics.growths.of(topic) == [[1], [1, 1]]  # the second growth followed the death of a writer
     assert await k.send(b"new") == 1
     assert [await k.values(partition=n) for n in range(3)] == [[b"old", b"new"], [b"2"], [b"3"]]
     assert await k.ns.policy("t/2") == await k.ns.policy("t") == POLICY
