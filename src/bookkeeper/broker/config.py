@@ -16,8 +16,9 @@ from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
 from ..settings.security import BROKER_PREFIX, intended_key
 from ..tls_files import TlsFiles
-from ..topics.catalog import MAX_REPLICAS
+from ..topics.replicas import MAX_REPLICAS
 from .principals import MappingRules
+from .unsupported import check_ignorable
 
 log = logging.getLogger(__name__)
 
@@ -89,8 +90,8 @@ class BrokerConfiguration(BaseModel):
     num_partitions: int = Field(1, ge=1)
     """The partitions of a topic that is created without a number."""
     default_replication_factor: int = Field(1, ge=1, le=MAX_REPLICAS)
-    """The factor shown for a topic that declares none, unless its `min.insync.replicas` is higher. The stream policy
-    sets the real number of copies."""
+    """The replication factor of a topic that declares none. Up to 3, it is only shown. A higher one raises the quorums
+    of the topics that this broker creates."""
     log_retention_check_interval_ms: int = Field(60_000, ge=10)
     """The interval at which retention is checked."""
     log_cleaner_enable: bool = True
@@ -196,6 +197,7 @@ class BrokerConfiguration(BaseModel):
             hint = _hint(key, known)
             if _SECURITY_KEY.search(key):
                 raise ConfigurationError(f"the security setting {key} is not supported{hint or ': remove it'}")
+            check_ignorable(key, values[key])
             log.warning("unknown broker setting %s is ignored%s", key, hint)
         try:
             config = cls.model_validate({key: value for key, value in values.items() if value != ""})

@@ -8,6 +8,7 @@ from .. import EndOfStreamError
 from ..errors import BookKeeperError, ConfigurationError, NotEnoughBookiesError, StreamNotFoundError
 from ..topics.errors import (
     InvalidPartitionsError,
+    InvalidReplicationFactorError,
     InvalidTopicConfigError,
     InvalidTopicError,
     TopicExistsError,
@@ -126,6 +127,7 @@ _CODES: dict[type[BaseException], Code] = {
     InvalidTopicError: Code.INVALID_TOPIC_EXCEPTION,
     InvalidPartitionsError: Code.INVALID_PARTITIONS,
     InvalidTopicConfigError: Code.INVALID_CONFIG,
+    InvalidReplicationFactorError: Code.INVALID_REPLICATION_FACTOR,
     TopicLimitError: Code.POLICY_VIOLATION,
     StreamNotFoundError: Code.UNKNOWN_TOPIC_OR_PARTITION,
     EndOfStreamError: Code.POLICY_VIOLATION,

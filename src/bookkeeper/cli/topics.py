@@ -14,12 +14,12 @@ from ..errors import IncorrectParameterError, LockError, NotOwnerError
 from ..namespace.tools.management import topic_subscribers
 from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, main_settings, visible_acls
 from ..runtime import Runtime
-from ..topics.catalog import MAX_REPLICAS
 from ..topics.configs import checked_configs, config_warnings
 from ..topics.group_admin import GroupInfo, parse_reset_target
 from ..topics.guards import warn_of_groups
 from ..topics.members import Node
 from ..topics.offsets import Progress
+from ..topics.replicas import MAX_REPLICAS
 from ..topics.topic import Topic, check_topic_name
 from ..topics.topic_admin import offline_partitions
 from ..topics.usage import Usage, topic_usage
@@ -49,7 +49,7 @@ GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The consumers' 
 FactorOption = Annotated[
     int | None,
     typer.Option(
-        min=1, max=MAX_REPLICAS, help="Replicas shown to Kafka's tools. The stream policy sets the real number."
+        min=1, max=MAX_REPLICAS, help="Replicas shown to Kafka's tools. More than 3 raise the quorums of new records."
     ),
 ]
 ConfigOption = Annotated[

@@ -109,7 +109,13 @@ class RestoredTopics:
         ):
             newest = None
         elif topic.state is not State.DELETING:
-            changed = partial(replace, configs=wanted.configs, compaction_enabled=wanted.compaction_enabled)
+            changed = partial(
+                replace,
+                configs=wanted.configs,
+                compaction_enabled=wanted.compaction_enabled,
+                enforced_factor=wanted.enforced_factor,
+                enforced_min_insync=wanted.enforced_min_insync,
+            )
             topic = (await self._topics.update(lambda old: {wanted.name: changed(old[wanted.name])}))[topic.name]
             configs = "".join(f", {key}={value}" for key, value in sorted(topic.configs.items()) if value is not None)
             notes.repeated.add(f"{'changed' if first.saved else 'created'} topic {topic.name} in {path}{configs}")

@@ -17,9 +17,10 @@ from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
 from .names.shared_reads import SharedReads
+from .policies.quorums import MinQuorums, min_quorums_in
 from .restore_gate import GateClosed, RestoreGate, RollForward
 from .retention.offloaded import OffloadIndex
-from .retention.policies import StreamPolicy
+from .retention.policies import StreamPolicy, decode_policy
 from .segments.ledgers import Replication, StreamLedgers
 from .segments.receipts import Receipts
 from .settings import SettingsRecord, StreamSettings
@@ -109,11 +110,16 @@ class NamespaceContext:
         """Return the client id that holds a stream's write lock, or None. The stream may be missing or half renamed."""
         return await self.new_lock(self.logs.paths(name).lock).owner()
 
-    def ledgers_for(self, policy: StreamPolicy) -> StreamLedgers:
-        """Return a ledger factory for a stream's policy. Quorums passed to `open_namespace` take precedence."""
-        own = self.ledgers.replication
+    def ledgers_for(self, policy: StreamPolicy, minimum: MinQuorums | None = None) -> StreamLedgers:
+        """Return a ledger factory for a stream's policy. Quorums passed to `open_namespace` take precedence, but not
+        over the `minimum` of a topic."""
+        replication = self.ledgers.replication
+        if self._uses_stored_replication:
+            replication = policy.applied_to(replication)
+        if minimum is not None:
+            replication = minimum.applied_to(replication)
         custom_metadata = policy.placement.metadata() if policy.placement else {}
-        return self.ledgers.like(policy.applied_to(own) if self._uses_stored_replication else own, custom_metadata)
+        return self.ledgers.like(replication, custom_metadata)
 
     def receipts(self, policy: StreamPolicy) -> Receipts:
         """Return the namespace's receipts. New ones are replicated like the segments of a stream with this policy."""
@@ -125,4 +131,5 @@ class NamespaceContext:
 
     async def ledgers_of(self, name: str) -> StreamLedgers:
         """Return the ledger factory for a stream's new segments."""
-        return self.ledgers_for(await self.settings(name).policy())
+        settings = await self.settings(name).effective()
+        return self.ledgers_for(decode_policy(settings, name), min_quorums_in(settings))

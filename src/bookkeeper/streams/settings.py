@@ -142,9 +142,13 @@ class StreamSettings(SettingsRecord):
         """The truncation mark goes when the stream is deleted or renamed."""
         return (await load_mark(self._tree, self._paths)).path
 
+    async def effective(self) -> Settings:
+        """Return the stream's own settings over the namespace's."""
+        return await self._records.effective(self._name)
+
     async def policy(self) -> StreamPolicy:
         """Return the effective policy: the stream's own over the namespace's."""
-        return decode_policy(await self._records.effective(self._name), self._name)
+        return decode_policy(await self.effective(), self._name)
 
     async def describe(self, records: LogRecords) -> StreamLabel:
         """Return the stream's identity with its own and the namespace's settings, which are read together."""

@@ -33,6 +33,7 @@ from .names.paths import DROPPED, GROUP_LOGS, KAFKA
 from .names.retired import is_retired
 from .names.windows import NEWEST
 from .policies.compaction import CompactionPolicy
+from .policies.quorums import min_quorums_in
 from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
 from .reading.history import History
@@ -181,7 +182,8 @@ class Stream:
         async def read() -> tuple[StreamLabel, StreamPolicy, NamedSegments]:
             stored = policy_of(description := await self.settings.describe(self.records))
             stores_groups = self.name.startswith(f"{GROUP_LOGS}/")  # consumers must be able to drain a full cluster
-            store = self.segments.owned(lock, self.context.ledgers_for(stored).prioritised(stores_groups))
+            ledgers = self.context.ledgers_for(stored, min_quorums_in(description.settings))
+            store = self.segments.owned(lock, ledgers.prioritised(stores_groups))
             store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
             store.description, store.transactional = description, transactional
             await store.load_counters()

@@ -29,11 +29,13 @@ from .configs import (
     LAGS,
     LEVELS,
     check_lags,
+    check_supported,
     checked_configs,
     compaction_policy,
     effective_policy,
     for_level,
     merged_configs,
+    new_policy,
     with_compaction,
 )
 from .deletions import LOCK_SECONDS as LOCK_SECONDS
@@ -48,6 +50,7 @@ from .errors import (
 from .growth import Growths
 from .lists import LargeTable
 from .members import exclude_old_brokers
+from .replicas import MIN_INSYNC, check_bookies, min_quorums, with_factor, with_min_insync
 from .tables import FACTORS, Rows
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
@@ -69,9 +72,6 @@ from .topic_list import TopicList
 log = logging.getLogger(__name__)
 
 ONLY_PARTITION_0 = "topic %s has several partitions, and readers of the stream of that name see only partition 0"
-
-MAX_REPLICAS = 16
-
 
 CONCURRENT_STREAMS = 32
 NAMES_PER_ITERATION = 256
@@ -232,13 +232,13 @@ class Topics:
     ) -> Topic:
         """Create a topic with one stream per partition, and return it. With `dry_run`, only validate the request.
 
-        - `replication_factor`: the factor that brokers report to Kafka clients. It does not affect ledger quorums.
+        - `replication_factor`: the factor that brokers report to Kafka clients. One above 3 raises the quorums.
 
         Raises `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicExistsError`,
         `TopicLimitError`.
         """
-        topic = await self._planned(name, partitions, configs)
-        factors = {} if replication_factor is None else {topic.id: checked_factor(replication_factor)}
+        topic = await self._planned(name, partitions, configs, replication_factor)
+        factors = {} if replication_factor is None else {topic.id: replication_factor}
         if isinstance(result := (await self._create([topic], factors, dry_run))[name], BookKeeperError):
             raise result
         return result
@@ -248,13 +248,20 @@ class Topics:
         topic = self._new(OFFSETS_TOPIC, partitions, {})
         await self._change(OFFSETS_TOPIC, lambda topics: {OFFSETS_TOPIC: topics.get(OFFSETS_TOPIC, topic)}, False)
 
-    async def _planned(self, name: str, partitions: int, configs: Configs | None) -> Topic:
-        """Validate a new topic, without regard to the existing ones."""
+    async def _planned(self, name: str, partitions: int, configs: Configs | None, factor: int | None) -> Topic:
+        """Validate a new topic. Whether its name is free is decided later."""
         check_topic_name(name)
-        check_lags(configs := checked_configs(configs or {}))
+        configs = checked_configs(configs or {})
+        check_lags(configs)
+        check_supported(configs, changed=configs)
         if LEVELS.keys() & configs.keys():
             configs = merged_configs({}, for_level(configs, await self._context.features.broker_level()))
-        return self._new(name, partitions, configs)
+        topic = with_min_insync(self._new(name, partitions, configs))
+        if factor is not None:
+            topic = with_factor(topic, factor)
+        if min_quorums(topic) is not None and await self.get(name) is None:
+            await check_bookies(self._context, None, topic, new_policy(topic, await self._context.defaults.own()))
+        return topic
 
     def _new(self, name: str, partitions: int, configs: Configs) -> Topic:
         topic_id = self._runtime.uuid().replace("-", "")
@@ -305,10 +312,10 @@ class Topics:
         return refused
 
     async def _with_compaction(self, new: dict[str, Topic]) -> dict[str, Topic]:
-        if names := [name for name, topic in new.items() if topic.requests_compaction]:
-            enabled = await self._prepare_compaction(", ".join(names))
-            return new | {name: replace(new[name], compaction_enabled=enabled) for name in names}
-        return new
+        names = [name for name, topic in new.items() if topic.requests_compaction]
+        if names:
+            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
+        return new | {name: replace(new[name], compaction_enabled=True) for name in names}
 
     async def _with_leaders(
         self, _tx: TreeTransaction, _stored: Mapping[str, Topic], new: dict[str, Topic], /
@@ -358,10 +365,23 @@ class Topics:
             await self.growths.record(planned)
         return await self._change(name, change, dry_run)
 
-    async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
-        """Set the replication factor that brokers report to Kafka clients for a topic. This does not change the quorums
-        of its ledgers. Raises `InvalidTopicConfigError`."""
-        await self._declare_factors({topic.id: checked_factor(factor)})
+    async def declare_replication_factor(self, topic: Topic, factor: int, *, dry_run: bool = False) -> None:
+        """Set the replication factor that brokers report to Kafka clients for a topic. One above 3 raises the quorums
+        of its new segments. Raises `InvalidTopicConfigError`, `TopicNotFoundError`."""
+
+        def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
+            current = _existing(topics, topic.name)
+            if current.id != topic.id:
+                raise TopicNotFoundError(f"topic {topic.name} was deleted and created again")
+            return {topic.name: replace(with_factor(current, factor), state=State.CHANGING)}
+
+        stored = await self.stored()
+        planned = change(stored)[topic.name]
+        if planned.enforced_factor != stored[topic.name].enforced_factor:
+            await check_bookies(self._context, stored[topic.name], planned, await self.policy(planned, 0))
+            await self._change(topic.name, change, dry_run)
+        if not dry_run:
+            await self._declare_factors({topic.id: factor})
 
     async def _declare_factors(self, declared: Rows) -> None:
         async def declare(tx: TreeTransaction) -> None:
@@ -387,8 +407,11 @@ class Topics:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
             configs = merged_configs(topic.configs, for_level(wanted, level))
+            check_supported(configs, changed=wanted)
             changed = replace(topic, configs=configs, state=State.CHANGING)
-            if may_compact and changed.requests_compaction and not topic.requests_compaction:
+            if MIN_INSYNC in wanted:
+                changed = with_min_insync(changed)
+            if changed.requests_compaction and not topic.requests_compaction:
                 changed = replace(changed, compaction_enabled=True)
             if wanted.keys() & LAGS:
                 check_lags(configs)
@@ -396,18 +419,15 @@ class Topics:
             return {name: changed}
 
         await self.adopt([name])
-        level, may_compact = await self._context.features.broker_level(), True
-        planned = change(stored := await self.stored())[name]
+        level = await self._context.features.broker_level()
+        stored = await self.stored()
+        planned = change(stored)[name]
+        if planned.enforced_min_insync != stored[name].enforced_min_insync:
+            await check_bookies(self._context, stored[name], planned, await self.policy(planned, 0))
         if planned.compacts and not stored[name].compacts:
-            try:
-                await self._check_compactable(planned)
-            except InvalidTopicConfigError as error:
-                if stored[name].compaction_enabled:
-                    raise
-                may_compact = False  # release 0.2.0 accepts the policy, and keeps every record
-                log.warning("topic %s will not be compacted: %s", name, error)
-        if may_compact and not dry_run:
-            may_compact = planned.compacts and await self._prepare_compaction(name)
+            await self._check_compactable(planned)
+        if planned.compacts:
+            await exclude_old_brokers(self._namespace, Feature.COMPACTION, dry_run=dry_run)
         return await self._change(name, change, dry_run)
 
     async def _check_compactable(self, topic: Topic) -> None:
@@ -423,16 +443,6 @@ class Topics:
                 raise InvalidTopicConfigError(str(error)) from None
 
         await gather_bounded(check, topic.streams, CONCURRENT_STREAMS)
-
-    async def _prepare_compaction(self, name: str) -> bool:
-        """Bar brokers of release 0.2.0, which lack compaction, from the cluster, and return True. If such a broker is
-        running, warn and return False, so that the topic can still be used without compaction."""
-        try:
-            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
-        except OldBrokerError as error:
-            log.warning("topic %s keeps every record: %s, then run `bookkeeper topic enable-compaction`", name, error)
-            return False
-        return True
 
     async def enable_compaction(self, topics: Sequence[Topic]) -> None:
         """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent.
@@ -521,12 +531,6 @@ class Topics:
                 tx.put(path, encode_settings(wanted))
 
         await transact(self._tree, store)
-
-
-def checked_factor(factor: int) -> int:
-    if not 1 <= factor <= MAX_REPLICAS:
-        raise InvalidTopicConfigError(f"the replication factor {factor} is invalid: expected 1 to {MAX_REPLICAS}")
-    return factor
 
 
 def _unassigned(partitions: int) -> tuple[int, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -11,12 +11,14 @@ from typing import Any
 from ..streams.brokers import RELEASES
 from ..streams.features import Feature
 from ..streams.policies.compaction import CompactionPolicy
+from ..streams.policies.quorums import MIN_QUORUMS
 from ..streams.policies.writing import WritePolicy
 from ..streams.retention import policies
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
 from ..streams.retention.policies import INHERITING, MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy
 from .config_table import MAX_LONG, SETTINGS, TOPIC_ROLL_AGE, Effect, Kind, names_for
 from .errors import InvalidTopicConfigError
+from .replicas import min_quorums
 from .topic import Configs, Topic, has_retention
 
 MAX_VALUE_LENGTH = 200
@@ -62,6 +64,34 @@ def _checked(name: str, given: str) -> str:
     elif re.fullmatch(valid, value):
         return value.lower() if kind is Kind.BOOLEAN else value
     raise InvalidTopicConfigError(f"{name}={ascii(value[:MAX_VALUE_LENGTH])[1:-1]} is invalid: expected {expected}")
+
+
+def unsupported_configs(configs: Configs) -> dict[str, str]:
+    """Return the reason for each of a topic's configurations that promises what no broker does here."""
+    reasons = {}
+    if configs.get("remote.storage.enable") == "true":
+        reasons["remote.storage.enable"] = "there is no tiered storage, so all retained records stay on the bookies"
+        for name in "local.retention.ms", "local.retention.bytes":
+            if _is_below(configs.get(name), MAX_LONG):
+                reasons[name] = "there is no tiered storage, so only retention.ms and retention.bytes free the disks"
+    if _is_below(configs.get("message.timestamp.difference.max.ms"), MAX_LONG):
+        reasons["message.timestamp.difference.max.ms"] = (
+            "Kafka 4 has replaced it with message.timestamp.before.max.ms and message.timestamp.after.max.ms"
+        )
+    if _is_below(configs.get("max.decompressed.message.bytes"), LARGEST_RECORD):
+        reasons["max.decompressed.message.bytes"] = f"the limit of an uncompressed record is {LARGEST_RECORD} bytes"
+    return reasons
+
+
+def _is_below(value: str | None, limit: int) -> bool:
+    return value is not None and value.isdecimal() and int(value) < limit
+
+
+def check_supported(configs: Configs, changed: Container[str]) -> None:
+    """Raise `InvalidTopicConfigError` if one of the `changed` configurations would not have its effect."""
+    for name, reason in unsupported_configs(configs).items():
+        if name in changed:
+            raise InvalidTopicConfigError(f"{name}={configs[name]} is not supported, so omit it: {reason}")
 
 
 def for_level(configs: Configs, level: int) -> dict[str, str | None]:
@@ -144,13 +174,21 @@ def with_compaction(topic: Topic, own: Settings) -> Settings:
     return settings
 
 
+def _with_min_quorums(topic: Topic, own: Settings) -> Settings:
+    settings = {key: value for key, value in own.items() if key != MIN_QUORUMS}
+    quorums = min_quorums(topic)
+    if quorums is not None:
+        settings[MIN_QUORUMS] = quorums._asdict()
+    return settings
+
+
 def configured_settings(topic: Topic, own: Settings, model: Settings, default: StreamPolicy) -> dict[str, Any]:
     """Return a partition's stream settings with the topic's retention and segment configurations applied.
 
     `own` holds the partition's current settings. `model` supplies the retention limits that the topic does not set:
     pass `own` for an existing partition, and the settings of partition 0 for a new one.
     """
-    own = with_compaction(topic, own)
+    own = _with_min_quorums(topic, with_compaction(topic, own))
     configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
     if RETENTION & configs.keys():
         before = None if _inherits(topic, model) else decode_policy(model, topic.name).retention

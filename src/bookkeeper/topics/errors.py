@@ -33,6 +33,10 @@ class InvalidTopicConfigError(TopicError, InvalidArgumentError):
     """A topic configuration has an unknown name or an invalid value."""
 
 
+class InvalidReplicationFactorError(InvalidTopicConfigError):
+    """The replication factor is out of range, or the cluster has too few bookies for it."""
+
+
 class TopicLimitError(TopicError):
     """The namespace cannot hold more topics or partitions."""
 

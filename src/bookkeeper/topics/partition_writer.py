@@ -17,6 +17,7 @@ from ..streams.formats.records import leading_control_size
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
 from ..streams.names.members import BROKER_ROLE
 from ..streams.operations import Streams
+from ..streams.policies.quorums import MinQuorums, min_quorums_in
 from ..streams.policies.writing import LARGEST_BODY, WritePolicy
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Confirm, Stream
@@ -145,6 +146,11 @@ class PartitionWriter(_OwnedLog):
         """Apply a policy's limits on the size and age of segments, starting with the open one."""
         policy = writer_policy(stored)
         self._core.set_rolling(policy.roll_age, policy.roll_bytes)
+
+    async def has_outdated_quorums(self, wanted: MinQuorums | None) -> bool:
+        """Return whether a writer that is opened now would have other minimum quorums. `wanted` are the topic's."""
+        own = min_quorums_in(self._core.settings)
+        return own != wanted and own != min_quorums_in(await self._stream.settings.own())
 
     async def is_outdated(self) -> bool:
         """Return whether the stream's record format or row schema has changed since this writer was opened."""

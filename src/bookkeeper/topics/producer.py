@@ -37,7 +37,8 @@ from .catalog import CONCURRENT_STREAMS, Topics
 from .consumer import checked_partitions
 from .errors import TopicNotFoundError
 from .partition_writer import writer_policy
-from .topic import Topic
+from .replicas import min_quorums
+from .topic import State, Topic
 
 REFRESH_SECONDS = 5.0
 """A producer notices new partitions and configurations within this time."""
@@ -136,6 +137,11 @@ class _Partition:
             if writer is self._writer:
                 await self.release()
 
+    async def renew_writer(self) -> None:
+        """Let the next batch open a writer with the partition's current settings."""
+        async with self._busy:
+            await self.release()
+
     async def release(self) -> None:
         if self._writer is not None:
             try:
@@ -167,6 +173,7 @@ class TopicProducer(HidesInternals, internal="stored refused"):
         self._context, self._catalog, self._lock_timeout = namespace.context, Topics(namespace), lock_timeout
         self._runtime = namespace.context.runtime
         self._admission, self._refreshed_at = Admission(topic, LARGEST_PAYLOAD), self._runtime.now()
+        self._min_quorums = min_quorums(topic) if topic.state is State.READY else None
         self._tasks = TaskScope(self._runtime, f"writing {topic.name}")
         self._partitions: dict[int, _Partition] = {}
         self._formats: dict[int, tuple[bool, StreamSchema | None]] = {}
@@ -236,6 +243,9 @@ class TopicProducer(HidesInternals, internal="stored refused"):
         self.refused, self._refreshed_at, before = None, -math.inf, self._admission.topic
         if (topic := await self._catalog.get(before.name)) is None or before.id not in ("", topic.id):
             raise TopicNotFoundError(f"topic {before.name} was deleted")
+        if min_quorums(topic) != self._min_quorums and topic.state is State.READY:
+            await gather_bounded(_Partition.renew_writer, [*self._partitions.values()], CONCURRENT_STREAMS)
+            self._min_quorums = min_quorums(topic)
         self._admission, self._refreshed_at = Admission(topic, LARGEST_PAYLOAD), self._runtime.now()
         self._formats = {index: each for index, each in self._formats.items() if each[0]}  # others may be converted
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..errors import BookKeeperError, RecordTooLarge, StreamError
 from ..streams.retention.policies import decode_policy
-from .catalog import Topics, checked_factor
+from .catalog import Topics
 from .configs import Settings
 from .deletions import Report
 from .errors import TopicNotFoundError
@@ -51,8 +51,8 @@ class TopicRequests(Topics):
             planned.clear()
             for name, partitions, configs, factor in wanted[start : start + TOPICS_AT_ONCE]:
                 try:
-                    topic = await self._planned(name, partitions, configs)
-                    factors |= {} if factor is None else {topic.id: checked_factor(factor)}
+                    topic = await self._planned(name, partitions, configs, factor)
+                    factors |= {} if factor is None else {topic.id: factor}
                     planned[name] = topic
                 except BookKeeperError as error:
                     report(name, error)

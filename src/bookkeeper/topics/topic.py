@@ -23,6 +23,10 @@ OFFSETS_TOPIC = GROUP_LOGS
 _COMPACTION_ENABLED = "compaction.enabled"
 """Stored among the configurations, because release 0.2.0 refuses or drops a new field elsewhere in the topic list."""
 
+_ENFORCED_FACTOR = "enforced.replication.factor"
+_ENFORCED_MIN_INSYNC = "enforced.min.insync.replicas"
+"""Likewise stored among the configurations, which release 0.7.0 preserves."""
+
 _FIRST_STREAM = "adopted.stream"
 """Marks an adopted stream that has gained partitions, which is stored with the origin `created`. Earlier releases then
 fail to find the stream `NAME/0`. With the origin `stream`, they would silently take `NAME` for every partition."""
@@ -75,6 +79,10 @@ class Topic:
     leader_epochs: tuple[int, ...] = ()
     """The assignment epoch in which each partition got its leader. It omits the last partitions until they have one,
     and all of them after release 0.6.0 has rewritten the topic."""
+    enforced_factor: int | None = None
+    """The replication factor, if it is above 3 and its new records get that many copies."""
+    enforced_min_insync: int | None = None
+    """`min.insync.replicas`, if it is above 2 and its new records are acknowledged only with that many copies."""
 
     def stream(self, partition: int) -> str:
         """Return the name of a partition's stream."""
@@ -173,6 +181,10 @@ def _stored_configs(topic: Topic) -> dict[str, Any]:
         configs["cleanup.policy"] = _NO_CLEANUP
     if topic.grown:
         configs[_FIRST_STREAM] = "true"
+    if topic.enforced_factor is not None:
+        configs[_ENFORCED_FACTOR] = str(topic.enforced_factor)
+    if topic.enforced_min_insync is not None:
+        configs[_ENFORCED_MIN_INSYNC] = str(topic.enforced_min_insync)
     return configs | {_COMPACTION_ENABLED: "true"} if topic.compaction_enabled else configs
 
 
@@ -193,16 +205,35 @@ def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
             configs["cleanup.policy"] = ""
         grown = configs.pop(_FIRST_STREAM, None) == "true"
         topics[name] = Topic(
-            name, topic_id, partitions, leaders, configs, Origin.STREAM if grown else origin, state, enabled
+            name,
+            topic_id,
+            partitions,
+            leaders,
+            configs,
+            Origin.STREAM if grown else origin,
+            state,
+            enabled,
+            enforced_factor=_pop_number(configs, _ENFORCED_FACTOR),
+            enforced_min_insync=_pop_number(configs, _ENFORCED_MIN_INSYNC),
         )
     return topics
+
+
+def _pop_number(configs: dict[str, Any], key: str) -> int | None:
+    text = str(configs.pop(key, ""))
+    return int(text) if text.isdecimal() else None
 
 
 DESCRIPTION = "topic"
 """The key in a partition's settings that describes its topic. Labels copy it, so that a restore finds new topics."""
 
 _DESCRIPTION = RecordFormat(
-    Topic, "topic description", Style.SORTED, StreamMetadataError, transient=["leaders", "state", "leader_epochs"]
+    Topic,
+    "topic description",
+    Style.SORTED,
+    StreamMetadataError,
+    optional=["enforced_factor", "enforced_min_insync"],
+    transient=["leaders", "state", "leader_epochs"],
 )
 
 

@@ -142,7 +142,7 @@ class TopicAdmin:
 
         - `configs`: Kafka's topic configurations, such as `{"retention.ms": "60000"}`.
         - `exist_ok`: return an existing topic unchanged.
-        - `replication_factor`: the factor that brokers report to Kafka clients. It does not affect ledger quorums.
+        - `replication_factor`: the factor that brokers report to Kafka clients. One above 3 raises the quorums.
 
         Raises `TopicExistsError`, `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`,
         `TopicLimitError`.
@@ -172,10 +172,15 @@ class TopicAdmin:
         Raises `TopicNotFoundError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicLimitError`.
         """
         changes, topic = checked_configs(configs or {}), await self._existing(name)
+        if changes and (partitions or replication_factor):  # a refusal must not leave the other changes made
+            await self._catalog.configure(name, lambda _: changes, dry_run=True)
+        if replication_factor is not None and partitions:
+            await self._catalog.declare_replication_factor(await self.identify(name), replication_factor, dry_run=True)
         if partitions is not None and partitions != topic.partitions:
             topic = await self._catalog.add_partitions(name, partitions)
         if replication_factor is not None:
             await self._catalog.declare_replication_factor(await self.identify(name), replication_factor)
+            topic = await self._existing(name)
         return _warned(await self._catalog.configure(name, lambda _: changes)) if changes else topic
 
     async def awaiting_compaction(self, names: Sequence[str] = ()) -> builtins.list[Topic]:

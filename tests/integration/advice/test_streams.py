@@ -123,6 +123,21 @@ async def test_a_stream_no_longer_shadows_a_topic(op, ns):
     await op.cured()
 
 
+@follows("topic-replicas-unmet", "topic-configs-ignored")
+async def test_settings_that_release_0_7_0_ignored_are_enforced_or_removed(op, ns):
+    catalog, stored = Topics(ns), {"min.insync.replicas": "3", "remote.storage.enable": "true"}
+    topic = await ns.topics.create("t")
+    await catalog.update(lambda topics: {"t": replace(topics["t"], configs=stored)})
+    await catalog.factors.update(AsyncMock(return_value={topic.id: 5}))
+    advice = await op.advice("topic-replicas-unmet")
+    await advice.run("topic alter", TOPIC="t", COUNT=3)
+    assert "min.insync.replicas=3" in (await op.findings())["topic-replicas-unmet"]["what"]
+    await advice.run("topic alter", TOPIC="t", COUNT=3)
+    await op.gone("topic-replicas-unmet")
+    await (await op.advice("topic-configs-ignored")).run("topic alter", TOPIC="t", NAME="remote.storage.enable")
+    await op.cured()
+
+
 @follows("partitions-missing", "partitions-offline", "topics-compacted", "consumer-lag")
 async def test_a_topic_is_served_again(op, ns):
     kafka = pytest.importorskip("confluent_kafka")

@@ -159,12 +159,14 @@ async def test_a_topic_of_release_0_2_0_keeps_every_record_until_compaction_is_e
 @cleaning
 async def test_no_topic_compacts_while_an_old_broker_is_registered(k):
     old = await k.register_old_broker()
-    await k.create("created", **EAGER), await k.create("altered"), await k.configure("altered", **EAGER)
+    await k.create("altered")
     with pytest.raises(OldBrokerError):
-        await k.topics.enable_compaction(await k.topics.list())
+        await k.topics.create("created", 1, {"cleanup.policy": "compact"})
+    with pytest.raises(OldBrokerError):
+        await k.configure("altered", **EAGER)
     await old.release()
     await k.topics.create("checked", 1, {"cleanup.policy": "compact"}, dry_run=True)
-    assert ([topic.awaits_compaction for topic in await k.topics.list()], await is_fenced(k)) == ([True, True], False)
+    assert ([topic.requests_compaction for topic in await k.topics.list()], await is_fenced(k)) == ([False], False)
 
 
 @cleaning

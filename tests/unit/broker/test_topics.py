@@ -85,9 +85,9 @@ async def test_configurations_change_only_the_policy_groups_that_they_name(k):
     assert await alter(k, 0, "segment.ms", "5000") is await alter(k, 0, "min.insync.replicas", "2") is Code.NONE
     policy = await k.ns.policy("t")
     assert (policy.retention, policy.write.roll_age, policy.codec) == (retention, 5, None)
+    await k.ns.set_policy(replace(policy, codec=Codec.KV1), "t")
     assert await alter(k, 2, "cleanup.policy", "compact") is await alter(k, 3, "cleanup.policy", "delete") is Code.NONE
     assert ((await k.topics.get("t")).compacted, (await k.ns.policy("t")).retention) == (True, RetentionPolicy())
-    assert not (await k.topics.get("t")).compacts  # the stream cannot store keys
     assert await alter(k, 2, "cleanup.policy", "none") is await alter(k, 2, "retention.ms", "1") is Code.INVALID_CONFIG
     resource = {"resource_type": 2, "resource_name": "t", "configs": [{"name": "max.message.bytes", "value": "100"}]}
     await k.call("AlterConfigs", resources=[resource])
@@ -332,7 +332,7 @@ async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(
 @pytest.mark.parametrize(
     ("name", "default", "other", "invalid"),
     [
-        ("max.decompressed.message.bytes", "2147483639", "1", "0"),
+        ("max.decompressed.message.bytes", "2147483639", "9000000", "0"),
         ("remote.copy.lag.ms", "0", "-1", "-2"),
         ("remote.copy.lag.bytes", "-1", "0", "-2"),
         ("errors.deadletterqueue.group.enable", "false", "true", "1"),

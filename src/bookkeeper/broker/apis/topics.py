@@ -15,10 +15,11 @@ from ...errors import BookKeeperError, LockError, NotOwnerError
 from ...runtime import TaskScope
 from ...runtime.tasks import overlapped
 from ...topics.acls import Operation
-from ...topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
+from ...topics.catalog import MAX_PARTITIONS
 from ...topics.config_table import SETTINGS, Kind
 from ...topics.configs import checked_configs, config_warnings, default_configs, new_policy
-from ...topics.errors import TopicExistsError, TopicLimitError, TopicNotFoundError
+from ...topics.errors import InvalidTopicConfigError, TopicExistsError, TopicLimitError, TopicNotFoundError
+from ...topics.replicas import DEFAULT_COPIES, MAX_REPLICAS, min_insync
 from ...topics.requests import NewTopic
 from ...topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
 from ...topics.topic import State as TopicState
@@ -156,7 +157,8 @@ class AdminApis:
                 errors[name] = kafka_error(outcome, Code.LEADER_NOT_AVAILABLE).error_code
 
         allowed = [name for name in missing if name not in errors][:MAX_AUTO_CREATED]
-        await self._catalog.create_all([NewTopic(name, self._config.num_partitions) for name in allowed], report)
+        wanted = [NewTopic(name, self._config.num_partitions, None, self._new_factor(-1)) for name in allowed]
+        await self._catalog.create_all(wanted, report)
         await cluster.await_leaders([name for name in unverified if name not in before])
         return errors
 
@@ -189,12 +191,20 @@ class AdminApis:
 
     def _factor(self, topic: Topic) -> int:
         """Return a topic's declared replication factor, or else a default that satisfies `min.insync.replicas`."""
-        minimum = topic.configs.get("min.insync.replicas") or ""  # release 0.2.0 stored any text
-        needed = min(int(minimum), MAX_REPLICAS) if minimum.isdecimal() else 1
-        return self._cluster.factors.get(topic.id) or max(needed, self._config.default_replication_factor)
+        needed = min(min_insync(topic.configs), MAX_REPLICAS)
+        default = min(self._config.default_replication_factor, DEFAULT_COPIES)
+        return topic.enforced_factor or self._cluster.factors.get(topic.id) or max(needed, default)
+
+    def _new_factor(self, requested: int) -> int | None:
+        """Return the factor that a new topic declares. A default that needs more copies must be stored with it."""
+        if requested > 0:
+            return requested
+        default = self._config.default_replication_factor
+        return default if default > DEFAULT_COPIES else None
 
     async def _declare_factor(self, topic: Topic, factor: int) -> None:
         await self._catalog.declare_replication_factor(topic, factor)
+        await self._cluster.refresh()
         await self._cluster.refresh_factors()
 
     # --- topics ---
@@ -241,7 +251,7 @@ class AdminApis:
             count, factor = _partitions_and_factor(each)
             count = self._config.num_partitions if count == -1 else count
             configs = {one["name"]: one["value"] for one in each["configs"] if one["value"] is not None}
-            wanted[name] = NewTopic(name, count, configs, factor if factor > 0 else None)
+            wanted[name] = NewTopic(name, count, configs, self._new_factor(factor))
 
         def describe(result: Message) -> Message:
             if "error_code" in (result := _with_outcome(outcomes, result)):
@@ -375,7 +385,11 @@ class AdminApis:
 
             results = await paced(check, wanted["partitions"])
             if topic is not None and factors:
-                await self._declare_factor(topic, max(factors))
+                try:
+                    await self._declare_factor(topic, max(factors))
+                except InvalidTopicConfigError as error:
+                    refusal = KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, str(error)).fields()
+                    results = [{**each, **refusal} if "error_code" not in each else each for each in results]
             return {**wanted, "partitions": results}
 
         if denial := request.access.denial(Operation.ALTER, CLUSTER):
@@ -429,7 +443,7 @@ class AdminApis:
         async def alter(resource: wire.AlterConfigsResource) -> None:
             _authorize_configs(request.access, Operation.ALTER_CONFIGS, resource)
             values = {each["name"]: each["value"] for each in resource["configs"]}
-            await self._alter(resource, values, lambda old: dict.fromkeys(old) | values, request.body["validate_only"])
+            await self._alter(resource, values, partial(_replacing, values), request.body["validate_only"])
 
         return {"responses": await self._for_each(request.body["resources"], alter, _resource_id)}
 
@@ -547,6 +561,13 @@ def _config(name: str, value: str | None, source: int) -> Message:
         "synonyms": [{"name": name, "value": value, "source": source}],
         "documentation": None,
     }
+
+
+def _replacing(values: Configs, old: Configs) -> Configs:
+    """Return the changes that replace all of a topic's configurations. A client must repeat the values that it keeps,
+    so those do not count as newly set."""
+    wanted = dict.fromkeys(old) | checked_configs(values)
+    return {name: value for name, value in wanted.items() if name not in old or value != old[name]}
 
 
 def _altered(change: wire.IncrementalAlterableConfig, old: str | None) -> str | None:

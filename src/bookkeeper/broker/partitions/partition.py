@@ -27,6 +27,7 @@ from ...streams.formats.segment import Truncation as Marking
 from ...streams.formats.transactions import Participant, Transaction, TransactionKey
 from ...topics.admission import Admission
 from ...topics.partition_writer import PartitionWriter
+from ...topics.replicas import min_quorums
 from ...topics.rolling import with_rolling
 from ...topics.topic import OFFSETS_TOPIC, Topic
 from ...topics.topic import State as TopicState
@@ -138,9 +139,9 @@ class Partition:
 
     def update(self, topic: Topic) -> None:
         """Apply updated topic metadata, and reconfigure the writer if necessary."""
-        if topic.state is TopicState.READY and (
-            self.topic.state is not TopicState.READY or topic.configs != self.topic.configs
-        ):
+        has_changed = topic.configs != self.topic.configs or min_quorums(topic) != min_quorums(self.topic)
+        was_changing = self.topic.state is not TopicState.READY
+        if topic.state is TopicState.READY and (was_changing or has_changed):
             self._reconfigured.set()
         if (largest := self._shared.cluster.largest_record) != self.admission.largest or topic is not self.topic:
             self.admission = Admission(topic, largest)
@@ -360,12 +361,15 @@ class Partition:
 
     async def _follow_policy(self, writer: PartitionWriter) -> None:
         """Keep applying the topic's format and its limits on a segment's size and age to the open writer. Reopening the
-        writer instead would always need a new segment, and enough bookies for a full ensemble."""
+        writer instead would always need a new segment, and enough bookies for a full ensemble. Return if that is needed
+        all the same, because the quorums have changed."""
         if not self.topic.configs:  # the writer's own policy serves until then, which spares a takeover the read
             await self._until_policy_is_due()
         while True:
             self._reconfigured.clear()
             policy = await self._shared.cluster.catalog.policy(self.topic, self.index)
+            if await writer.has_outdated_quorums(min_quorums(self.topic)):
+                return
             writer.set_rolling(with_rolling(self.topic, policy))
             await writer.apply_format()
             await self._until_policy_is_due()

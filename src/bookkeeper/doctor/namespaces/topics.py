@@ -25,6 +25,7 @@ from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .attempts import attempt, unchecked
 from .serving import serving_findings
+from .topic_settings import ineffective_settings
 
 LAG_TIMEOUT_SECONDS = 20.0
 
@@ -54,6 +55,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     found += await attempt(f"the transactions in {path}", _oldest_transaction(namespace))
     found += await attempt(f"the partitions in {path}", _missing(namespace, catalog, topics.values()))
     found += await attempt(f"the names of the topics in {path}", _shadows(namespace, topics.values()))
+    found += await attempt(f"the settings of the topics in {path}", ineffective_settings(namespace, topics.values()))
     groups = _group_findings(namespace, topics, max_lag)
     return found + await attempt(f"the lag of the consumer groups in {path}", groups, LAG_TIMEOUT_SECONDS)
 

@@ -36,6 +36,7 @@ from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMe
 from ..formats.transactions import stamp
 from ..names.logs import LogRecords
 from ..policies.compaction import CompactionPolicy
+from ..policies.quorums import min_quorums_in
 from ..reading.history import END, History
 from ..reading.queries import last_record
 from ..reading.segment_list import retained
@@ -312,7 +313,8 @@ class Compactor:
         """Prepare to rewrite segments, and discard the unpublished ledgers if that fails."""
         await self._truncation.finish()
         stream = await self._settings.describe(self._records)
-        ledgers = self._context.ledgers_for(policy_of(stream)).prioritised(self._high_priority)
+        minimum = min_quorums_in(stream.settings)
+        ledgers = self._context.ledgers_for(policy_of(stream), minimum).prioritised(self._high_priority)
         publication = Publication(self._context.tree, self._records, stream, ledgers, planned, self._latest_ms)
         source = Source(self._history, partial(self._step, publication))
         try:

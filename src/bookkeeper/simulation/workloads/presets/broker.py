@@ -29,6 +29,7 @@ from ....errors import BookKeeperError
 from ....namespace.namespace import Namespace
 from ....topics import Topics
 from ....topics.errors import TopicExistsError, TopicNotFoundError
+from ....topics.replicas import MIN_INSYNC
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
 from ...faults.disks import FULL, ONLY_RESERVE, leave_free
@@ -156,6 +157,24 @@ class BrokerWorkload(Preset):
             self.since_deletion.clear()
             await asyncio.sleep(self.rng.uniform(0, 2))
             await self._until_done(partial(topics.create, RECREATED), TopicExistsError)
+
+    async def require_three_copies(self, namespace: Namespace) -> None:
+        """Sometimes raise the first topic's `min.insync.replicas` for a while, which makes its leaders reopen their
+        writers. A writer that opens meanwhile must wait for three copies."""
+        if self.rng.random() < 0.6:
+            return
+        topics = Topics(namespace)
+        await asyncio.sleep(self.rng.uniform(0, 5))
+        await self._until_done(partial(topics.configure, TOPIC, lambda _: {MIN_INSYNC: "3"}), TopicNotFoundError)
+        with suppress(BookKeeperError):
+            async with namespace.open_writer(f"{TOPIC}/0", lock_timeout=4) as writer:
+                self.acknowledged[b"three copies"] = 0, (await writer.append_batch([b"three copies"])).sequence_ids[0]
+                ledger_id = writer.core.open_segment.metadata.ledger_id
+                if (await namespace.client.get_ledger_metadata(ledger_id)).ack_quorum < 3:
+                    raise Violation(f"ledger {ledger_id} acknowledges fewer copies than {MIN_INSYNC} asks for")
+                self.counts["raised quorums"] += 1
+        await asyncio.sleep(self.rng.uniform(0, 2))
+        await self._until_done(partial(topics.configure, TOPIC, lambda _: {MIN_INSYNC: None}), TopicNotFoundError)
 
     @staticmethod
     async def _until_done(operation: Callable[[], Awaitable[object]], done: type[BookKeeperError]) -> None:
@@ -342,7 +361,7 @@ class BrokerWorkload(Preset):
         await sim.on(CLIENTS, Topics(namespace).create(EMPTIED, 1, {"retention.ms": "1"}))
         await self.brokers.start()
         writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
-        writers += [self.slow_producer(), self.empty(namespace)]
+        writers += [self.slow_producer(), self.empty(namespace), self.require_three_copies(namespace)]
         writers += [self.formats.operate(namespace), self.formats.write(namespace, (TOPIC, EMPTIED))]
         self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
         self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
