@@ -168,7 +168,7 @@ class BrokerWorkload(Preset):
         await self._until_done(partial(topics.configure, TOPIC, lambda _: {MIN_INSYNC: "3"}), TopicNotFoundError)
         with suppress(BookKeeperError):
             async with namespace.open_writer(f"{TOPIC}/0", lock_timeout=4) as writer:
-                self.acknowledged[b"three copies"] = 0, (await writer.append_batch([b"three copies"])).sequence_ids[0]
+                self.acknowledged[b"quorums-0"] = 0, (await writer.append_batch([b"quorums-0"])).sequence_ids[0]
                 ledger_id = writer.core.open_segment.metadata.ledger_id
                 if (await namespace.client.get_ledger_metadata(ledger_id)).ack_quorum < 3:
                     raise Violation(f"ledger {ledger_id} acknowledges fewer copies than {MIN_INSYNC} asks for")
