@@ -105,9 +105,9 @@ def _damages(image, kind, name, rng):
         if changed != data and changed not in seen:
             seen.add(changed)
             yield damage, _add({name: changed})
-    if kind in ("index-file", "entry-log"):
-        for offset in range(0, min(len(data), 2 * BLOCK), BLOCK):
-            yield f"bad sector at {offset}", lambda machine, path, at=offset: machine.files.break_sector(path, at)
+    used = len(data.rstrip(b"\0"))
+    for offset in sorted({at - at % BLOCK for at in (0, BLOCK, used - 1, len(data) - 1) if 0 <= at < len(data)}):
+        yield f"bad sector at {offset}", lambda machine, path, at=offset: machine.files.break_sector(path, at)
 
 
 def _edits(kind, data, rng):

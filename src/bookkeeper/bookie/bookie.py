@@ -74,6 +74,7 @@ from .repair.scrubber import Scrubber, scrubbing_enabled
 from .repair.substitution import SubstitutionCheck
 from .repair.takeover import IndexCheck, record_takeover
 from .repair.unnoticed import UnnoticedGaps
+from .repair.unreadable_files import discard_unreadable
 from .returned_disks import ReturnedDisks, TakeBacks
 from .server.connection import Connection
 from .server.service import RequestService
@@ -279,7 +280,7 @@ class Bookie:
             reclaimer = SpaceReclaimer(self._config, parts.disks, parts.journals, parts.checkpointer, parts.storage)
             await reclaimer.drop_backups()
             await self._check_files(parts)
-            await parts.storage.open()
+            await parts.storage.open(on_loss=self._record_loss)
             self._life.enter(Phase.RECOVERING)
             await self._recover(parts, reclaimer.replay_budget())
             await self._protect(parts)
@@ -342,6 +343,8 @@ class Bookie:
         checked.load()
         directories.prepare(runtime.files, allow_shared_partition=config.allowMultipleDirsUnderSameDiskPartition)
         inodes.release_if_scarce(runtime.files, directories.all)
+        for root in directories.all:
+            discard_unreadable(runtime.files, root, len(directories.journal))
         self._stamp = await check_cookies(runtime.files, driver, config, directories, identity)
         self._mixed = check_mounts(runtime, config)
         self._instance_id = await driver.admin.instance_id() or ""

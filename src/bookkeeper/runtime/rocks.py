@@ -25,6 +25,7 @@ again. Java and earlier releases write such tables, and `upgrade_table` rewrites
 
 *Damage.* What was synced must come back, or opening fails: see `rocks_wal`. Damage within a table shows only when its
 block is read. It is then recorded in the file `DAMAGED`, which makes the next opening fail, and causes a rebuild.
+A bad sector counts as damage. The files other than tables are small, and are checked for one before each opening.
 
 *No space.* RocksDB takes nothing more after a write that found no space. The caller is told `ENOSPC`; what it wrote
 since the last sync is visible, but not durable. The next write opens the database anew, which has what was synced.
@@ -36,6 +37,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import re
 import stat
 import tempfile
 import threading
@@ -66,6 +68,7 @@ from rocksdict import (
 
 from ..errors import CorruptStorageError
 from .api import Files, KeyValueBatch, KeyValueStore
+from .bad_sectors import has_bad_sector
 from .rocks_wal import SyncedLogs
 
 log = logging.getLogger(__name__)
@@ -121,6 +124,7 @@ _TABLE_TAIL = 1024
 
 _BINDINGS_FILE = "rocksdict-config.json"
 _DAMAGED_FILE = "DAMAGED"
+_TABLE_READ_ERROR = re.compile(r"(\d+\.sst): Input/output error")
 
 
 def _scratch_folder(database: str, prefix: str, fill: Callable[[Path], None]) -> tempfile.TemporaryDirectory[str]:
@@ -260,6 +264,8 @@ class RocksStore(KeyValueStore):
         try:
             self._open_as(read_only=self._read_only)
         except OSError as error:
+            if self._is_bad_table(error):
+                raise CorruptStorageError(f"{self._path}: {error.strerror}") from error
             if self._read_only or error.errno != errno.ENOSPC or not os.path.exists(f"{self._path}/CURRENT"):
                 raise
             self._no_space = True
@@ -304,18 +310,30 @@ class RocksStore(KeyValueStore):
         """Check for damage, and return what RocksDB may drop from its logs. Raises `CorruptStorageError`."""
         if self._files.exists(marker := f"{self._path}/{_DAMAGED_FILE}"):
             raise CorruptStorageError(f"{marker} records that an earlier run found a damaged table")
+        for name in self._files.listdir(self._path) if self._files.is_dir(self._path) else ():
+            is_read_at_opening = not name.endswith(".sst") and not name.startswith("LOG")
+            if is_read_at_opening and has_bad_sector(self._files, f"{self._path}/{name}"):
+                raise CorruptStorageError(f"{self._path}/{name} has a bad sector")
         if self._synced.verify(must_exist=self._must_exist):
             return DBRecoveryMode.point_in_time()
         return DBRecoveryMode.tolerate_corrupted_tail_records()  # logs of another writer, or none
 
     def _failed(self, error: BaseException) -> None:
         """Translate an error of the binding, and record any damage for the next opening."""
-        if type(error) is Exception and "Corruption" in str(error) and not self._read_only:
+        is_damage = type(error) is Exception and ("Corruption" in str(error) or self._is_bad_table(error))
+        if is_damage and not self._read_only:
             with suppress(OSError):  # the next read of that block tries again
                 self._files.open(f"{self._path}/{_DAMAGED_FILE}", "w+").close()
             message = f"{error}. The index is damaged: restart the bookie to rebuild it"
             raise OSError(errno.EIO, message, self._path) from error
-        _raise_as_os_error(self._path, error, corrupt=self._must_exist)
+        if is_damage and self._must_exist:
+            raise CorruptStorageError(f"{self._path}: {error}") from error
+        _raise_as_os_error(self._path, error)
+
+    def _is_bad_table(self, error: BaseException) -> bool:
+        """Whether RocksDB could not read a table because of a bad sector. Raises `OSError` if the whole disk fails."""
+        table = _TABLE_READ_ERROR.search(str(error))
+        return table is not None and has_bad_sector(self._files, f"{self._path}/{table[1]}")
 
     def _enter(self) -> Rdict:
         """The database, which stays open until `_leave`."""

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from ...errors import CorruptStorageError
 from ...runtime import File, Files, Workers
+from ...runtime.bad_sectors import read_around
 from ..file_names import journal_ids, journal_name, journal_strays
 from .format import SECTOR, Header, JournalRecord
 from .last_mark import LogMark
@@ -169,8 +170,10 @@ def _check_end(file: File, end: int, synced: SyncedEnd, damage: Damage) -> None:
     """Report a loss if the file's intact records, which stop at offset `end`, are not all that it had."""
     if end < synced.offset:
         damage.end_lost(f"{file.path} cannot be read beyond {end}, but was synced up to {synced.offset}")
-    elif file.size() < synced.size and file.pread(SECTOR, end) != bytes(SECTOR):  # else only preallocation is gone
-        damage.end_lost(f"{file.path} was truncated from {synced.size} to {file.size()} bytes")
+    elif file.size() < synced.size:
+        only_preallocation_is_gone = read_around(file, SECTOR, end).data == bytes(SECTOR)
+        if not only_preallocation_is_gone:
+            damage.end_lost(f"{file.path} was truncated from {synced.size} to {file.size()} bytes")
 
 
 async def _replay_file(
@@ -190,6 +193,8 @@ async def _replay_file(
             damage.found(error)
             break
         if not records:
+            if scan.unreadable:
+                damage.end_lost(f"{file.path} cannot be read beyond {scan.position} ({scan.torn})")
             break
         for record in records:
             pause = apply(record)
@@ -197,7 +202,7 @@ async def _replay_file(
                 await pause
         count += len(records)
     log.info("%s: replayed %d records up to %d", file.path, count, scan.position)
-    if scan.torn is not None:
+    if scan.torn is not None and not scan.unreadable:
         log.warning(
             "%s: ignoring the incomplete data after offset %d (%s): either an unacknowledged write torn by a "
             "crash, or later damage",

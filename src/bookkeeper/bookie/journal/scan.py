@@ -11,6 +11,8 @@ incomplete batch. Batches are synced in order and acknowledged afterwards, so th
   impossible length or id, or an all-zero entry of ledger 0, counts as torn. Only the `last` file may have a torn tail;
   in any other it is damage.
 
+A bad sector ends the scan like a torn batch, but may hide acknowledged records (`JournalScan.unreadable`).
+
 Files before version 5 have no padding. Each record is then its own batch, and only lengths and ids can be checked.
 """
 
@@ -22,6 +24,7 @@ import google_crc32c
 
 from ...errors import CorruptStorageError
 from ...runtime import File
+from ...runtime.bad_sectors import read_around
 from .format import (
     EXPLICIT_LAC,
     HEADER_SIZE,
@@ -58,7 +61,9 @@ def read_header(file: File) -> Header | None:
 
     Raises `CorruptStorageError` for an unknown version or a damaged header.
     """
-    data = file.pread(HEADER_SIZE, 0)
+    data, first_bad = read_around(file, HEADER_SIZE, 0)
+    if first_bad is not None:
+        raise CorruptStorageError(f"{file.path}: the header is in a bad sector")
     try:
         if not any(data) and _has_data(file):
             raise CorruptStorageError("journal begins with zeros")
@@ -71,7 +76,8 @@ def read_header(file: File) -> Header | None:
 
 
 def _has_data(file: File) -> bool:
-    return any(any(file.pread(CHUNK, at)) for at in range(HEADER_SIZE, file.size(), CHUNK))
+    chunks = (read_around(file, CHUNK, at) for at in range(HEADER_SIZE, file.size(), CHUNK))
+    return any(any(chunk.data) or chunk.first_bad is not None for chunk in chunks)
 
 
 def is_batch_end(file: File, header: Header, offset: int) -> bool:
@@ -85,7 +91,7 @@ def is_batch_end(file: File, header: Header, offset: int) -> bool:
     padded = True  # what ends at `at` is padding, or the header
     while at < offset:
         if at + _PADDING_HEAD > base + len(data):
-            data, base = file.pread(CHUNK, at), at
+            data, base = read_around(file, CHUNK, at).data, at
         head = data[at - base : at - base + _PADDING_HEAD].ljust(_PADDING_HEAD, b"\0")
         size, padding_size = _LENGTHS.unpack(head)
         is_padding = size == PADDING and header.version >= SEALED_SINCE
@@ -127,6 +133,8 @@ class JournalScan:
         """The offset up to which the file is known to be synced, as the last checkpoint or a batch trailer says."""
         self.torn: str | None = None
         """The reason why the scan stopped at an incomplete batch; None if it has found no such batch."""
+        self.unreadable = False
+        """Whether the scan has stopped at a bad sector."""
         self.skipped = 0
         """The number of records that were skipped because their kind is unknown."""
         self._sealed = self.header.seal is not None
@@ -292,6 +300,8 @@ class JournalScan:
             synced = self._synced_after()
             if synced > self.position:
                 raise CorruptStorageError(f"{where}{why}, but a later seal says that it was synced up to {synced}")
+        elif self.unreadable:  # without seals, nothing tells whether later records were acknowledged
+            raise CorruptStorageError(f"{where}{why}")
         elif self.torn is not None and not self._last:
             raise CorruptStorageError(f"{where}{why}, and it is not the last journal")
 
@@ -301,7 +311,7 @@ class JournalScan:
         synced = 0
         step = max(CHUNK, SEALED_PADDING)
         for at in range(self.position, self._size, step):
-            data = self._file.pread(step + SEALED_PADDING, at)  # overlap, so that no seal is split between reads
+            data = read_around(self._file, step + SEALED_PADDING, at).data  # overlap, so that no seal is split
             found = data.find(SEAL_MAGIC, _PADDING_HEAD)
             while found >= 0:
                 seal = decode_seal(data[found - _PADDING_HEAD : found - _PADDING_HEAD + SEALED_PADDING])
@@ -311,7 +321,8 @@ class JournalScan:
         return synced
 
     def _have(self, start: int, stop: int) -> bool:
-        """Load the bytes in [start, stop) into `_data`. False if the file is too short."""
+        """Load the bytes in [start, stop) into `_data`. False if the file is too short. Raises `_TornError` if one of
+        them is in a bad sector."""
         held = self._base + len(self._data)
         if self._base <= start and stop <= held:
             return True
@@ -319,6 +330,12 @@ class JournalScan:
             return False
         kept = self._data[start - self._base :] if self._base <= start < held else b""
         wanted = max(CHUNK, stop - start)
-        self._data = kept + self._file.pread(wanted - len(kept), start + len(kept))
+        data, first_bad = read_around(self._file, wanted - len(kept), start + len(kept))
+        self._data = kept + data
         self._base = start
+        if first_bad is not None:
+            self._data = self._data[: first_bad - start]
+            if first_bad < stop:
+                self.unreadable = True
+                raise _TornError(f"a bad sector at {first_bad}")
         return len(self._data) >= stop - start

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from ...errors import CorruptStorageError
 from ...runtime import Files
+from ...runtime.bad_sectors import has_bad_sector
 from ..file_names import compacted, is_compacting, log_name
 from .entry_log import format as fmt
 from .entry_log.holes import freed_bytes
@@ -166,8 +167,11 @@ def finish_compactions(files: Files, directory: str, locations: StorageIndex, gi
             if not files.exists(final):
                 files.link(path, final)
                 files.fsync_dir(directory)
-            with files.open(final) as file:
-                _adopt(LogScan(file, target), source, locations, give_way)
+            if has_bad_sector(files, final):
+                log.warning("%s has a bad sector, so its entries stay in log %x", final, source)
+            else:
+                with files.open(final) as file:
+                    _adopt(LogScan(file, target), source, locations, give_way)
             locations.sync()
             files.unlink(path)
             files.fsync_dir(directory)

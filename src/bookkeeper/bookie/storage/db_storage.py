@@ -11,7 +11,8 @@ from ...errors import ConfigurationError
 from ...runtime import Runtime
 from ..file_names import current
 from .flusher import DirectoryOptions, Layout
-from .index.db import open_db_index
+from .index.db import DbIndex, open_db_index
+from .index.rebuild import AcceptLoss
 from .storage import LedgerStorage
 
 MIB = 1 << 20
@@ -90,11 +91,23 @@ class DbLedgerStorage(LedgerStorage):
             )
         options = self.options_for(runtime, configuration)
         pairs = zip(map(current, ledger_roots), map(current, index_roots), strict=True)
-        super().__init__(runtime, configuration, options, [db_layout(runtime, options, *pair) for pair in pairs])
+        layouts = [db_layout(runtime, options, *pair, accept_loss=self._accept_loss) for pair in pairs]
+        super().__init__(runtime, configuration, options, layouts)
 
     def options_for(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
         return directory_options(config, memory_budget(runtime, config), len(config.ledgerDirectories))
 
+    def _accept_loss(self) -> bool:
+        if self._on_loss is None:
+            return False
+        self._on_loss()
+        return True
 
-def db_layout(runtime: Runtime, options: DirectoryOptions, logs: str, index: str) -> Layout:
-    return Layout([logs], index, lambda: open_db_index(runtime, index, logs, options.locations, options.ledgers))
+
+def db_layout(
+    runtime: Runtime, options: DirectoryOptions, logs: str, index: str, accept_loss: AcceptLoss = lambda: False
+) -> Layout:
+    def open_index() -> DbIndex:
+        return open_db_index(runtime, index, logs, options.locations, options.ledgers, accept_loss=accept_loss)
+
+    return Layout([logs], index, open_index)

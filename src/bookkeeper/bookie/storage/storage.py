@@ -73,6 +73,7 @@ class LedgerStorage:
         self._ledger_collector: LedgerCollector | None = None
         self._collector: GarbageCollector | None = None
         self._closed = self._has_read_damage = False
+        self._on_loss: Callable[[], None] | None = None
         self._deletion_listener: Callable[[int], None] | None = None
         self._failure_listener: Callable[[BaseException], None] | None = None
         self._damage_listener: Callable[[int, int], None] | None = None
@@ -97,8 +98,13 @@ class LedgerStorage:
 
     # --- lifecycle ---
 
-    async def open(self) -> None:
-        """Open the files and indexes, and load the ledgers. Call this once, before any other method."""
+    async def open(self, on_loss: Callable[[], None] | None = None) -> None:
+        """Open the files and indexes, and load the ledgers. Call this once, before any other method.
+
+        With `on_loss`, a damaged index is rebuilt even if parts of the entry logs cannot be read. It is called first,
+        on a worker thread, and must durably arrange that all ledgers enter limbo.
+        """
+        self._on_loss = on_loss
         try:
             for directory in self._directories:
                 await directory.open()

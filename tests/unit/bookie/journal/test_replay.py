@@ -330,7 +330,7 @@ def test_a_read_error_fails_startup() -> None:
     with Box() as box:
         box.journal(5, java([0]))
         box.disk.faults.fail_reads_of = ".txn"
-        with pytest.raises(OSError, match="simulated read"):
+        with pytest.raises(CorruptStorageError, match=r"bad sector.*skipReplayJournalInvalidRecord"):
             box.replayed()
 
 

@@ -26,12 +26,13 @@ def log_records(files: Files, path: str, log_id: int, *, synced: bool, accept_lo
         if scan.damaged:
             raise CorruptStorageError(f"{path} cannot be read to its end")
     except (CorruptStorageError, OSError) as error:
-        if isinstance(error, OSError) and not (accept_loss and error.errno == errno.EIO):
-            raise
+        if isinstance(error, OSError):
+            if error.errno != errno.EIO:
+                raise
+            files.fsync_dir(dirname(path))  # raises if the whole disk fails, which may pass
         if not accept_loss:
             raise CorruptStorageError(
                 f"{error}, so the index cannot be rebuilt: if other bookies have copies, run `bookkeeper shell "
                 "bookieformat -d` and restart this bookie to restore them"
             ) from error
-        files.fsync_dir(dirname(path))  # raises if the whole disk fails, which may pass
         log.error("the rest of %s is not indexed, and will be fetched from other bookies: %s", path, error)

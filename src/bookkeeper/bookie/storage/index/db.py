@@ -12,7 +12,7 @@ from . import fences, ledgers
 from .api import StorageIndex
 from .ledger_data import LedgerData
 from .locations import Located, LocationIndex
-from .rebuild import install_replacement, open_locations
+from .rebuild import AcceptLoss, install_replacement, open_locations
 
 
 class DbIndex(LocationIndex, StorageIndex):
@@ -58,6 +58,8 @@ def open_db_index(
     logs_path: str,
     location_options: Mapping[str, Any],
     ledger_options: Mapping[str, Any],
+    *,
+    accept_loss: AcceptLoss,
 ) -> DbIndex:
     """Open or create the `locations` and `ledgers` databases. A damaged `locations` database is rebuilt from the entry
     logs. Raises `CorruptStorageError`, `OSError`."""
@@ -72,7 +74,9 @@ def open_db_index(
             "them"
         ) from error
     try:
-        locations = open_locations(runtime, index_path, logs_path, location_options, lambda: ledgers.load(store))
+        locations = open_locations(
+            runtime, index_path, logs_path, location_options, lambda: ledgers.load(store), accept_loss
+        )
     except BaseException:
         store.close()
         raise

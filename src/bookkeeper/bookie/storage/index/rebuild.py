@@ -31,6 +31,10 @@ from .locations import LocationIndex
 
 log = logging.getLogger(__name__)
 
+AcceptLoss = Callable[[], bool]
+"""Decides whether a rebuild may omit the unreadable part of a log. Before it agrees, it durably arranges that all
+ledgers enter limbo."""
+
 
 def open_locations(
     runtime: Runtime,
@@ -38,6 +42,7 @@ def open_locations(
     logs_path: str,
     options: Mapping[str, Any],
     ledgers: Callable[[], Collection[int]],
+    accept_loss: AcceptLoss,
 ) -> KeyValueStore:
     """Open the location index, rebuilding it if it is damaged. Blocks.
 
@@ -50,7 +55,12 @@ def open_locations(
         return runtime.open_key_value(path, {**options, "must_exist": was_used})
     except CorruptStorageError as error:
         log.error("%s. Rebuilding it from the entry logs in %s", error, logs_path)
-    count = rebuild_locations(runtime, index_path, logs_path, options, ledgers())
+    try:
+        count = rebuild_locations(runtime, index_path, logs_path, options, ledgers())
+    except CorruptStorageError:
+        if not accept_loss():
+            raise
+        count = rebuild_locations(runtime, index_path, logs_path, options, ledgers(), accept_loss=True)
     log.warning("rebuilt %s with %d entries; the old index is kept as %s.damaged", path, count, path)
     return runtime.open_key_value(path, options)
 

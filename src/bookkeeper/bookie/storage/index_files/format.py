@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from ....errors import CorruptStorageError
 from ....protocol.entry import LAC_HEADER_SIZE
 from ....runtime import File, Files
+from ....runtime.bad_sectors import BLOCK
 from ...file_names import INDEX_SUFFIX
 from ..index.ledger_data import LedgerData
 
@@ -28,8 +29,6 @@ RELOCATED = ".rloc"
 """The suffix of the temporary copy that Java makes to move an index file, and this bookie to replace one."""
 
 SCAN_BYTES = 256 << 10
-BLOCK = 4096
-"""The bytes that one bad sector makes unreadable."""
 
 _MAGIC = b"BKLE"
 _FENCED = 1

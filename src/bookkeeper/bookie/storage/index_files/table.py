@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from ....errors import FatalBookieError
 from ....runtime import NO_SPACE, File, Runtime
+from ....runtime.bad_sectors import read_around
 from ....runtime.heap import untrack
 from ....runtime.locks import Lock
 from ..entry_log import format as log_format
@@ -224,7 +225,7 @@ class FileTable:
         return True
 
     def misplaced(self, ledger_id: int, places: Iterable[tuple[int, int]]) -> list[int]:
-        """Check (entry id, location) pairs against the entry logs, and return the ids whose location is wrong."""
+        """Check (entry id, location) pairs against the entry logs, and return the ids that are not found there."""
         wrong = []
         current, file = None, None
         for entry_id, location in places:
@@ -232,8 +233,7 @@ class FileTable:
                 current, file = log_format.log_of(location), None
                 with suppress(FileNotFoundError):
                     file = self.runtime.files.open(self.options.logs.path(current))
-            ids = b"" if file is None else file.pread(log_format.MIN_ENTRY_SIZE, log_format.offset_of(location))
-            if ids != ledger_id.to_bytes(8) + entry_id.to_bytes(8):
+            if file is None or _ids_at(file, location) != ledger_id.to_bytes(8) + entry_id.to_bytes(8):
                 wrong.append(entry_id)
         return wrong
 
@@ -419,3 +419,9 @@ class FileTable:
         self.forget_files()
         self.pages.clear()
         self.catalog.close()
+
+
+def _ids_at(entry_log: File, location: int) -> bytes | None:
+    """The ledger id and entry id that are stored at a location; None if they are in a bad sector."""
+    ids = read_around(entry_log, log_format.MIN_ENTRY_SIZE, log_format.offset_of(location))
+    return ids.data if ids.first_bad is None else None
