@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.errors import RecordTooLarge, StreamConflictError
+from bookkeeper.errors import RecordChanged, RecordNotEmpty, RecordTooLarge, StreamConflictError
 from bookkeeper.metadata import transactions
 from bookkeeper.metadata.transactions import in_halves, transact
 from bookkeeper.metadata.tree import TransactionLimits
@@ -93,8 +93,34 @@ async def test_a_function_that_always_loses_gives_up(store, monkeypatch):
 
     monkeypatch.setattr(transactions, "MAX_ATTEMPTS", 3)
     await (tree := await tree_of(store)).create(path := at(store, "a"))
-    with pytest.raises(StreamConflictError, match=path):
+    with pytest.raises(StreamConflictError, match=path) as raised:
         await transact(tree, lose)
+    assert isinstance(raised.value.__cause__, RecordChanged)
+
+
+async def test_a_refusal_that_no_race_explains_is_raised(store):
+    async def delete(tx):
+        attempts.append(tx)
+        tx.delete(at(store, "a"))
+
+    tree, attempts = await tree_of(store), []
+    await tree.make(at(store, "a/child"))
+    with pytest.raises(RecordNotEmpty):
+        await in_halves(range(128), lambda _: transact(tree, delete))
+    assert len(attempts) == transactions.FUTILE_ATTEMPTS
+
+
+async def test_a_short_lived_record_that_no_read_sees_is_a_race(store):
+    async def delete(tx):
+        attempts.append(tx)
+        if len(attempts) == 3:
+            await tree.delete(at(store, "a/child"))
+        tx.delete(at(store, "a"))
+
+    tree, attempts = await tree_of(store), []
+    await tree.make(at(store, "a/child"))
+    await transact(tree, delete)
+    assert await tree.get(at(store, "a"), fresh=True) is None
 
 
 async def test_large_changes_are_halved_until_they_fit(store):

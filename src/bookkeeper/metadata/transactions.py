@@ -2,9 +2,10 @@
 
 The function reads the store as it goes, and its changes are only collected. They are committed together with a check of
 each record that it has read with `get`. If one has changed, the function runs again. So a commit has the effect that
-the function would have had at that moment. The function must take three things into account:
+the function would have had at that moment. The function must take four things into account:
 
 - It may run again after its own commit, if the response was lost. It must then recognise its work.
+- Any attempt may be refused, so it must have no effect of its own that needs the commit.
 - Only a commit validates its reads. Each read is current, but together they are no snapshot.
 - Listings are not checked, and ZooKeeper's check misses a record that was deleted and recreated with the same version.
 """
@@ -17,6 +18,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
 from ..errors import RecordRefused, RecordTooLarge, StreamConflictError
+from ..runtime.waiting.backoff import Backoff
 from .tree import Check, Create, Delete, Node, Operation, RecordTree, Write, parent_of
 from .versions import ANY, Version
 from .walking import AT_ONCE, gather_bounded
@@ -24,7 +26,13 @@ from .walking import AT_ONCE, gather_bounded
 T = TypeVar("T")
 
 MAX_ATTEMPTS = 100
-"""Each lost race is another client's progress, so an attempt follows at once."""
+
+RETRY = Backoff(first=0.001, longest=0.05)
+"""The pauses from the second refusal on. They are short, because a lost race is another client's progress."""
+
+FUTILE_ATTEMPTS = 3
+"""A refusal is permanent if so many attempts in a row meet it after the same reads. Two are not enough, because a
+short-lived record, such as a lock's member, can appear and disappear between the reads."""
 
 READ_AT_ONCE = 2000
 """The paths of one call to the store. Decoding their records pauses the event loop for about 30 ms."""
@@ -151,6 +159,11 @@ class TreeTransaction:
         for callback in self._callbacks:
             callback()
 
+    def inputs(self) -> object:
+        """Return a value that is equal for two attempts only if they saw the same state of the store."""
+        write_ids = {path: node and node.write_id for path, node in self._found.items()}
+        return write_ids, self._listings, self._included
+
     def _version(self, path: str) -> Version:
         node = self._found.get(path) if path in self._checked else None
         return ANY if node is None else node.version
@@ -181,18 +194,29 @@ def _upwards(path: str) -> Iterator[str]:
 async def transact(tree: RecordTree, function: Callable[[TreeTransaction], Awaitable[T]]) -> T:
     """Run a function until its changes are committed, and return its result.
 
-    Raises what the function raises, `RecordTooLarge`, `StreamConflictError` and the errors of the store.
+    Raises what the function raises, `RecordTooLarge` and the errors of the store. Raises `RecordRefused` if no change
+    of the store explains a refusal, and `StreamConflictError` if the function loses too many races.
     """
-    for _ in range(MAX_ATTEMPTS):
+    last_refused: object = None
+    repeats = 0
+    for attempt in range(MAX_ATTEMPTS):
         async with AsyncExitStack() as held:
-            result = await function(tx := TreeTransaction(tree, held))
+            tx = TreeTransaction(tree, held)
+            result = await function(tx)
             try:
                 await tx.commit()
             except RecordRefused as error:
-                contended = error.path
+                refusal = error
             else:
                 return result
-    raise StreamConflictError(f"the record {contended} has too many concurrent changes; try again")
+        refused = type(refusal), refusal.path, tx.inputs()
+        repeats = repeats + 1 if refused == last_refused else 1
+        if repeats == FUTILE_ATTEMPTS:
+            raise refusal
+        last_refused = refused
+        if attempt > 0:
+            await asyncio.sleep(RETRY.pause(attempt - 1))
+    raise StreamConflictError(f"the record {refusal.path} has too many concurrent changes; try again") from refusal
 
 
 async def in_halves(items: Sequence[T], step: Callable[[Sequence[T]], Awaitable[object]]) -> None:

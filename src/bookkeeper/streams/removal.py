@@ -126,7 +126,8 @@ async def _note_ledgers(tx: TreeTransaction, stream: IdleStream) -> bool:
 
 
 async def _read_ledgers(context: NamespaceContext, stream: IdleStream) -> bool:
-    """Read the ledgers that still exist. Return False if one is damaged, or has no creator's id to list it with."""
+    """Read the ledgers that still exist. Return False if one is damaged, has no creator's id to list it with, or is an
+    open segment's. A writer that has lost its lock may still use that one, so it must be fenced under the lock."""
 
     async def read(ledger_id: int) -> None:
         with suppress(NoSuchLedgerOnMetadataError):
@@ -136,15 +137,13 @@ async def _read_ledgers(context: NamespaceContext, stream: IdleStream) -> bool:
 
     with suppress(MetadataSerializationError):
         await gather_bounded(read, [*stream.ledger_ids, *([] if stream.spare is None else [stream.spare])], AT_ONCE)
-        return all(is_marked(each.value) for each in stream.ledgers.values())
+        are_closed = all(each.value.closed for key, each in stream.ledgers.items() if key in stream.ledger_ids)
+        return are_closed and all(is_marked(each.value) for each in stream.ledgers.values())
     return False
 
 
 async def delete_idle(tx: TreeTransaction, context: NamespaceContext, streams: Sequence[IdleStream]) -> None:
-    """Fence the streams' open segments, and delete their records. Call `delete_ledgers` after the commit."""
-    segments = ((key, one.ledgers.get(key)) for one in streams for key in one.ledger_ids)
-    unclosed = [ledger_id for ledger_id, found in segments if found is not None and not found.value.closed]
-    await gather_bounded(context.ledgers.fence, unclosed, AT_ONCE)
+    """Delete the streams' records. Call `delete_ledgers` after the commit."""
     receipts = context.receipts(StreamPolicy())
     for stream in streams:
         paths = stream.paths

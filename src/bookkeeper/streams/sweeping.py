@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 
 from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused, StreamConflictError
 from ..metadata.identity import RESTORING
@@ -96,14 +95,19 @@ async def _drop_late_subscribers(context: NamespaceContext, names: Sequence[str]
 async def _drop_side_records(context: NamespaceContext, used: set[str]) -> None:
     """Delete the side records of names without a stream. `used` saves reads."""
 
-    async def drop(kind: SideRecord, path: str, root: str, tx: TreeTransaction) -> None:
-        if await tx.get(root) is None:
-            if kind.has_children:  # its name has a life, which has ended for good
-                await delete_each(context.tree, [*map(Delete, await _children(context.tree, path))])
-            tx.delete(path)
+    async def drop(kind: SideRecord, path: str, root: str) -> None:
+        async def delete_if_unused(tx: TreeTransaction) -> None:
+            if await tx.get(root) is None:
+                tx.delete(path)
+
+        if await context.tree.get(root, fresh=True) is not None:
+            return
+        if kind.has_children:  # its name has a life, which has ended for good
+            await delete_each(context.tree, [*map(Delete, await _children(context.tree, path))])
+        await transact(context.tree, delete_if_unused)
 
     for kind in SIDE_RECORDS:
         for path in await _children(context.tree, f"{context.path}/{kind.directory}"):
             if (name := kind.stream_of(path.rpartition("/")[2])) not in used:
-                with suppress(StreamConflictError, InvalidStreamNameError):
-                    await transact(context.tree, partial(drop, kind, path, context.logs.paths(name).root))
+                with suppress(StreamConflictError, RecordRefused, InvalidStreamNameError):
+                    await drop(kind, path, context.logs.paths(name).root)
