@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -165,26 +165,33 @@ class ReaderCalls(Calls):
         return response
 
     async def _watch(self, call: Call) -> None:
-        """Pass events on without their values. The driver reads again after each event."""
+        """Pass events on without their values. The driver reads again after each event.
 
-        async def send_requests(send: Callable[[Any], Awaitable[None]]) -> None:
-            with suppress(GRPCError, StreamTerminatedError, ProtocolError, H2Error):
-                while (request := await self._receive(call)) is not None:
-                    if request.HasField("create"):
-                        self._check_range(request.create)
-                    await send(request)
+        A request that is refused ends the call with its error, and so all of the call's watches.
+        """
+
+        async def pass_requests(stream: client.Stream[Any, Any]) -> None:
+            while (request := await self._receive(call)) is not None:
+                if request.HasField("create"):
+                    self._check_range(request.create)
+                await stream.send_message(request)
+
+        async def pass_events(stream: client.Stream[Any, Any]) -> None:
+            while (response := await stream.recv_message()) is not None:
+                response.DiscardUnknownFields()
+                for event in response.events:
+                    event.kv.ClearField("value")
+                await call.send_message(response)
+            raise ConnectionError("the watch stream has ended")
 
         async with self._open(messages.WATCH) as stream:
-            sending = self._runtime.spawn(send_requests(stream.send_message), name="watch requests")
+            requests = self._runtime.spawn(pass_requests(stream), name="watch requests")
+            events = self._runtime.spawn(pass_events(stream), name="watch events")
             try:
-                while (response := await stream.recv_message()) is not None:
-                    response.DiscardUnknownFields()
-                    for event in response.events:
-                        event.kv.ClearField("value")
-                    await call.send_message(response)
+                await asyncio.gather(requests, events)
             finally:
-                sending.cancel()
-            raise ConnectionError("the watch stream has ended")
+                requests.cancel()
+                events.cancel()
 
 
 class WriterCalls(ReaderCalls):
