@@ -15,7 +15,7 @@ import asyncio
 import logging
 
 from ...client.client import BookKeeper
-from ...client.placement.locations import Locations, started
+from ...client.placement.locations import Locations, start_resolver
 from ...client.placement.mapping import read_assignments
 from ...client.placement.placement import policy_class
 from ...client.placement.pulsar import RESOLVERS, uses_pulsar_racks
@@ -101,7 +101,8 @@ class Relief:
         doubtful = [bookie for bookie in await self._registered() if context.placement.location(bookie) == default]
         if not doubtful or uses_pulsar_racks(config):  # the store has no lookup that could fail unnoticed
             return []
-        resolver = await started(make_resolver(context.runtime, config), config, default)
+        resolver = make_resolver(context.runtime, config)
+        await start_resolver(resolver, config)
         locations = Locations(context.runtime, config, self._driver.discovery, resolver, "")
         await locations.locate(doubtful)
         return [bookie for bookie in doubtful if locations.of(bookie) != default]

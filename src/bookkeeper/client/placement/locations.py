@@ -23,28 +23,22 @@ from .resolver import DNSToSwitchMapping, ScriptBasedMapping
 log = logging.getLogger(__name__)
 
 
-async def started(
-    resolver: DNSToSwitchMapping | None, config: ClientConfiguration, default: str
-) -> DNSToSwitchMapping | None:
-    """Start and return the rack resolver. If it is missing or fails to start, return None, or raise
-    `ConfigurationError` when `enforceMinNumRacksPerWriteQuorum` is true."""
+async def start_resolver(resolver: DNSToSwitchMapping | None, config: ClientConfiguration) -> None:
+    """Start the rack resolver. Raises `ConfigurationError` if it fails, or is missing although racks are enforced."""
     if resolver is None:
         if config.enforceMinNumRacksPerWriteQuorum:
             raise ConfigurationError(
                 "enforceMinNumRacksPerWriteQuorum needs rack locations: set networkTopologyScriptFileName or "
                 "reppDnsResolverClass"
             )
-        return None
+        return
     try:
         await resolver.start()
     except Exception as error:
-        if config.enforceMinNumRacksPerWriteQuorum:
-            if isinstance(error, ConfigurationError):
-                raise
-            raise ConfigurationError(f"the location resolver failed to start: {error!r}") from error
-        log.warning("%s: assuming that all bookies are in %s", error, default)
-        return None
-    return resolver
+        cause = error if isinstance(error, ConfigurationError) else f"the location resolver failed to start: {error!r}"
+        raise ConfigurationError(
+            f"{cause}. Without it, all copies of an entry could be in one rack: repair it, or remove its setting"
+        ) from error
 
 
 class Locations:
@@ -79,7 +73,7 @@ class Locations:
         `ConfigurationError`.
         """
         config = self._config
-        self._resolver = await started(self._resolver, config, self._default)
+        await start_resolver(self._resolver, config)
         if self._resolver is None:
             return
         self._tasks = tasks

@@ -28,7 +28,7 @@ from .default import DefaultEnsemblePlacementPolicy
 from .draw import Draw
 from .exclusion import Exclusion
 from .groups import BookieGroups, default_groups, groups_of
-from .locations import Locations, started
+from .locations import Locations, start_resolver
 from .machines import MachineOf, Machines, Recorded, usable
 from .mapping import BookieMapping
 from .moves import Obstacle, location_obstacle
@@ -82,7 +82,7 @@ async def check_placement(runtime: Runtime, config: ClientConfiguration) -> None
     _Placed(policy_class(config), draw, config)
     default_groups(config)
     if not uses_pulsar_racks(config):
-        await started(make_resolver(runtime, config), config, "the default location")
+        await start_resolver(make_resolver(runtime, config), config)
 
 
 def _worse_replacements(

@@ -159,14 +159,12 @@ async def test_a_script_that_fails(script: Path, address: str, logged: str, capl
     assert str(script) in caplog.text
 
 
-async def test_a_script_that_does_not_run_is_done_without(script: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_script_that_does_not_run_is_refused(script: Path) -> None:
     script.chmod(0o644)
     with pytest.raises(ConfigurationError, match=r"where.sh does not run: .*Permission denied"):
         await mapping_of(script).start()
-    locations, _ = await locations_of(Directory("a"), networkTopologyScriptFileName=str(script))
-    await locations.locate([A])
-    assert locations.of(A) == "/default-rack"
-    assert "all bookies are in /default-rack" in caplog.text
+    with pytest.raises(ConfigurationError, match=r"does not run.*remove its setting"):
+        await locations_of(Directory("a"), networkTopologyScriptFileName=str(script))
 
 
 class Broken(Plan):
@@ -202,16 +200,10 @@ async def test_one_host_that_upsets_the_resolver_does_not_hide_the_others(monkey
     assert locations.of(B) == "/y"
 
 
-async def test_a_resolver_that_always_raises_leaves_all_at_the_default_location(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_resolver_that_does_not_start_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Broken, "everywhere", True)
-    locations, _ = await locations_of(Directory("abc"), **BROKEN)
-    await locations.locate([A, B, C])
-    assert {locations.of(bookie) for bookie in (A, B, C)} == {"/default-rack"}
-    assert locations.local is None
-    with pytest.raises(ConfigurationError, match="failed to start"):
-        await locations_of(Directory("abc"), **BROKEN, enforceMinNumRacksPerWriteQuorum=True)
+    with pytest.raises(ConfigurationError, match=r"failed to start.*remove its setting"):
+        await locations_of(Directory("abc"), **BROKEN)
 
 
 @pytest.mark.parametrize("odd", [[3], None, [["/x"]]])
