@@ -89,7 +89,7 @@ class SecureNodes:
         for machine in machines:
             await machine.ready()
         join = "--join", machines[0].join
-        self.command("profile", "create", "native", *join)
+        self.command("profile", "create", "native", "--role", "full", *join)
         self.command("profile", "create", "kafka", *join, "--kafka", *GRANTS)
         status = partial(self.command, "cluster", "status", "--json", *join, check=False)
         await until(lambda: voters_in(status()) == set(hosts), "three voters", interval=1)

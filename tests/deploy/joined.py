@@ -40,7 +40,7 @@ class JoinedCluster(Cluster):
             self.start_node(host)
         await self.ready()
         await self.store_ready()
-        await self.shell("bookkeeper profile create admin")
+        await self.shell("bookkeeper profile create admin --role full")
 
     async def shell(self, script, host=None, check=True):
         """Run commands with the manual's variables, by default on the newest host."""

@@ -119,7 +119,7 @@ async def four_machines(root, *options, running=3, **how):
             await start(machines[:running], *options, **how)
             if running == 3:
                 await machines[0].await_voters()
-            await machines[0].shell("bookkeeper profile create app")
+            await machines[0].shell("bookkeeper profile create app --role full")
             yield machines
             assert not [each.name for each in machines if each.node and "Traceback" in each.node.output()]
         finally:

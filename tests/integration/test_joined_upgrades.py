@@ -45,7 +45,7 @@ async def move_and_verify(cluster, *, rebalance=False):
     if rebalance:
         await cluster.run("rebalance", "--apply", "--conf", first.conf)
     await healthy(cluster, first)
-    await cluster.run("profile", "create", "app", "--join", first.join)
+    await cluster.run("profile", "create", "app", "--role", "full", "--join", first.join)
     assert "orders" in (await cluster.run("topic", "list", "--conf", "app.profile")).stdout
     await first.stop()
     assert (await cluster.run("stream", "read", "log", "--conf", "app.profile")).stdout == "one\ntwo\n"

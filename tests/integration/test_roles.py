@@ -12,6 +12,7 @@ import pytest
 import bookkeeper
 from bookkeeper import BookKeeperError
 from bookkeeper.metadata.etcd import messages
+from bookkeeper.metadata.records.store import RoleRefused
 from bookkeeper.node.join_file import JoinFile
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.web.routes import METHODS, PROBES
@@ -63,8 +64,8 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
     async with joined_cluster(tmp_path, 1, *options) as cluster:
         (machine,), gateway = cluster.machines, cluster.etcd_port + 2
         async with asyncio.TaskGroup() as tasks:
-            for name, *more in ("expired", "--expires", "15s"), ("revoked",), ("revoked-reader", "--role", "read"):
-                await profile(cluster, "create", name, *more)
+            for name, *more in ("expired", "full", "--expires", "15s"), ("revoked", "full"), ("revoked-reader", "read"):
+                await profile(cluster, "create", name, "--role", *more)
                 tasks.create_task(
                     hold_connections(cluster, machine, visitor_of(cluster, name), opened := asyncio.Event())
                 )
@@ -142,7 +143,21 @@ async def check_writer_requests(cluster, host, port):
         put = {"success": [{"put": {"key": b"/ledgers/fences/probe", "lease": lease}}]}
         for call in (messages.TXN, put), (messages.REVOKE, {"id": lease}):
             assert await requests.etcd_allows(writer, call) == (owner is writer)
+    await check_refused_watch(writer)
     await asyncio.gather(full.close(), writer.close(), rival.close())
+
+
+async def check_refused_watch(writer):
+    async def watch(stream):
+        await stream.send_message(messages.WATCH.request(create={"key": b"/ledgers/fences/probe"}))
+        assert (await stream.recv_message()).created
+        await stream.send_message(messages.WATCH.request(create={"key": b"/nodes/cluster"}))
+        assert await stream.recv_message() is None
+        await stream.end()
+        await stream.recv_trailing_metadata()
+
+    with pytest.raises(RoleRefused, match="cannot administer the cluster"):
+        await writer.stream(messages.WATCH, watch, timeout=30)
 
 
 async def check_watch_hides_values(connection, namespace):
@@ -175,7 +190,10 @@ async def produce(namespace):
 
 async def test_a_reader_reads_everything_and_changes_nothing(tmp_path, caplog):
     async with joined_cluster(tmp_path, 1, "--broker", *ALONE) as cluster:
-        await profile(cluster, "create", "app")
+        for more in (), ("--replace",):
+            await refused(profile(cluster, "create", "app", *more, check=False), "needs a role")
+        assert not (tmp_path / "app.profile").exists()
+        await profile(cluster, "create", "app", "--role", "full")
         await profile(cluster, "create", "team", "--role", "read", "--expires", "90d")
         async with (
             bookkeeper.open_namespace("/streams", profile=tmp_path / "app.profile") as own,

@@ -123,7 +123,7 @@ def key_line(text):
 async def test_profiles_are_created_listed_and_revoked(tmp_path):
     async with joined_cluster(tmp_path, 1, "--broker") as cluster:
         (machine,) = cluster.machines
-        await profile(cluster, "create", "app")
+        await profile(cluster, "create", "app", "--role", "full")
         assert machine.host in (await cluster.run("bookies", "list", "--conf", "app.profile")).stdout
         async with bookkeeper.connect_admin(profile=tmp_path / "app.profile") as admin:
             assert (await admin.cluster.identity()).exists
@@ -177,7 +177,7 @@ async def test_clients_outlast_a_new_ca_and_no_port_serves_others(tmp_path):
         await cluster.start(*machines)
         await cluster.await_voters(*machines)
         for name in ("app", "leaked"):
-            await profile(cluster, "create", name)
+            await profile(cluster, "create", name, "--role", "full")
         shop, revoked = await kafka_profile(cluster, "shop"), await kafka_profile(cluster, "revoked")
         old_ca = JoinFile.read(machines[0].join).authority()
         await check_revocation(cluster, revoked)

@@ -151,6 +151,24 @@ def a_restore_brings_revoked_acls_back(monkeypatch):
 
 
 @breaks(
+    "No restore undoes a revocation",
+    "tests/simulation/test_restored_rights.py::test_a_revocation_survives_whatever_becomes_of_its_receipt[True-deleted]",
+    "User:left",
+)
+def a_restore_ignores_the_copy_of_the_acls(monkeypatch):
+    monkeypatch.setattr("bookkeeper.restoring.roll_forward.revoke_copied_acls", returning(None))
+
+
+@breaks(
+    "keeps a subscriber's unread records",
+    "tests/simulation/test_restored_rights.py::test_rewinds_and_deletions_of_subscribers_are_repeated[1]",
+    "rewound",
+)
+def a_restore_forgets_the_changes_of_subscribers(monkeypatch):
+    monkeypatch.setattr("bookkeeper.restoring.subscribers.RestoredSubscribers.restore", returning(None))
+
+
+@breaks(
     "Retention deletes nothing early",
     "tests/simulation/test_machine_clocks.py::test_many_bookies_do_not_outvote_more_machines",
     "assert True == False",

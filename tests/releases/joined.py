@@ -151,7 +151,8 @@ def main():
     command("cluster", "create", HOST, "--dir", ROOT, "--etcd-port", str(etcd))
     with running():
         rights = "--read=*", "--write=*", "--group=*", "--transactional-id=*"
-        command("profile", "create", "app", *JOIN, "--namespace", "/logs")
+        role = () if bookkeeper.__version__ == "0.5.0" else ("--role", "full")
+        command("profile", "create", "app", *role, *JOIN, "--namespace", "/logs")
         command("profile", "create", "shop", "--kafka", *rights, *JOIN, "--namespace", "/logs")
         command("acl", "add", "--principal", "User:*", "--operation", "delete", "--topic", "deleted", *OWN)
         with open_namespace() as namespace:

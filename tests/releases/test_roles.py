@@ -36,7 +36,7 @@ async def serves(cluster, machine, name):
 
 async def create_profiles(cluster):
     for name in "kept", "left":
-        await profile(cluster, "create", name)
+        await profile(cluster, "create", name, "--role", "full")
     shutil.copy(cluster.root / "left.profile", cluster.root / "left-earlier.profile")
     await profile(cluster, "create", "left", "--replace")
 
@@ -69,9 +69,9 @@ async def test_a_cluster_gains_roles_under_load(tmp_path):
         for machine in first, second:
             await restart(machine)
         await refused(cluster.run(*UPGRADE, check=False), f"0.5.0 still runs on {third.host}")
-        for option in "--role=read", "--expires=1d":
-            await refused(profile(cluster, "create", "team", option, check=False), "metadata upgrade")
-        assert "cannot be revoked" in (await profile(cluster, "create", "between")).stdout
+        for options in ("--role=read",), ("--role=full", "--expires=1d"):
+            await refused(profile(cluster, "create", "team", *options, check=False), "metadata upgrade")
+        assert "cannot be revoked" in (await profile(cluster, "create", "between", "--role=full")).stdout
         await cluster.run("metadata", "backup", "early.backup", "--conf", "between.profile")
 
         await restart(second, **release)

@@ -49,7 +49,7 @@ def test_a_profile_connects_spark_and_stays_out_of_its_records(tmp_path, shared_
 
     async def main():
         async with joined_cluster(tmp_path, 3) as cluster:
-            await cluster.run("profile", "create", "app", "--join", cluster.machines[0].join)
+            await cluster.run("profile", "create", "app", "--role", "full", "--join", cluster.machines[0].join)
             with (
                 closing(SparkCluster(tmp_path / "spark")) as nodes,
                 spark_session("tests", nodes.url, settings) as spark,

@@ -3,12 +3,12 @@
 import asyncio
 import json
 import zlib
-from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from bookkeeper.administration.backup import rotation
 from bookkeeper.bookie.host import disk_report, health, labels
 from bookkeeper.bookie.host.directories import Directories
 from bookkeeper.bookie.host.generations import Generations
@@ -17,7 +17,15 @@ from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
 from bookkeeper.broker.cluster.membership import ProducerIds
-from bookkeeper.metadata import backup_status, ca_status, format_level, lost_entries, orphan_counts, rebalance_status
+from bookkeeper.metadata import (
+    access_copies,
+    backup_status,
+    ca_status,
+    format_level,
+    lost_entries,
+    orphan_counts,
+    rebalance_status,
+)
 from bookkeeper.metadata.bookie_records import (
     BookieRecords,
     DiskReport,
@@ -30,6 +38,7 @@ from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
 from bookkeeper.metadata.observations import Observation, Observations
 from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.restoring import access_copy
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
@@ -39,9 +48,10 @@ from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
 from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
 from bookkeeper.streams.names.paths import LogPaths
 from bookkeeper.streams.publishing import marker, staging
+from bookkeeper.streams.reading.subscriptions import SubscriberChange
 from bookkeeper.streams.retention import mark, offloaded
 from bookkeeper.streams.segments.intents import Intent
-from bookkeeper.topics import acls, credentials, lists, members, parts, tables, topic, topic_list
+from bookkeeper.topics import access_lists, acls, credentials, lists, members, parts, tables, topic, topic_list
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster
 
@@ -63,7 +73,7 @@ def namespace(driver):
     runtime = SimpleNamespace(now=lambda: 0.0, wall_ms=lambda: 0, uuid=lambda: "u")
     store = SimpleNamespace(tree=driver.tree, cluster_directory=lambda: cluster_directory(driver))
     client = SimpleNamespace(context=SimpleNamespace(driver=store))
-    decisions = SimpleNamespace(around=lambda *_: nullcontext(), request_backup=lambda: asyncio.sleep(0))
+    decisions = SimpleNamespace(enabled=False, request_backup=lambda: asyncio.sleep(0))
     context = SimpleNamespace(tree=driver.tree, runtime=runtime, client=client, decisions=decisions)
     context.features = Features(client, driver.tree, "/ns")
     return SimpleNamespace(path="/ns", context=context)
@@ -356,6 +366,34 @@ async def test_backup_status(driver):
         b'"max_age_seconds": 1500, "error": "full"}'
     )
     assert await backup_status.read_statuses(driver) == {"0123abcd": status}
+
+
+async def test_requests_for_access_copies(driver):
+    records = access_copies.AccessCopyRecords(driver.tree, await cluster_directory(driver))
+    for path in "/b", "/a":
+        await records.request(path)
+    assert await stored(driver, "access-copies") == b'{"v":1,"namespaces":["/a","/b"]}'
+    published = await records.publish(access_copies.CopyStatus("h", {"/a/.kafka/acls": 7}))
+    assert await stored(driver, published.path) == b'{"v":1,"host":"h","write_ids":{"/a/.kafka/acls":7}}'
+
+
+def test_access_copy():
+    copied = access_copy.CopiedList.of(namespace="/a", next_id=3, write_id=7, data=b"head", parts={"2f-0": b"part"})
+    copy = access_copy.AccessCopy({"/a/.kafka/acls": copied})
+    text = (
+        b'{"v": 1, "lists": {"/a/.kafka/acls": {"namespace": "/a", "next_id": 3, "write_id": 7, "data": "aGVhZA==", '
+        b'"parts": {"2f-0": "cGFydA=="}}}}'
+    )
+    assert access_copy.ACCESS_COPY_FORMAT.encode(copy) == (data := b"%s\n%08x\n" % (text, zlib.crc32(text)))
+    assert access_copy.ACCESS_COPY_FORMAT.decode(data, "file") == copy
+    assert rotation.access_copy_name("id") == "access-bf396750"
+
+
+def test_unsaved_revocations_and_the_rows_of_subscribers():
+    unsaved = access_lists._Unsaved([["alice", "SCRAM-SHA-256"]])
+    assert access_lists._UNSAVED.encode(unsaved) == b'{"v":1,"keys":[["alice","SCRAM-SHA-256"]]}'
+    assert SubscriberChange("job", DLSN(2, 3, 4)).row("s") == (["s", "job", str(DLSN(2, 3, 4))], True)
+    assert SubscriberChange("job", None, exists=False).row("s") == (["s", "job", ""], False)
 
 
 async def test_lists_in_parts(driver, namespace):

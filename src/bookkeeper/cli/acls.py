@@ -144,6 +144,7 @@ def remove(given: AclOptions, at: NamespaceOptions, force: ForceOption = False) 
         fail("pass --principal, --topic, --group or --cluster", EXIT_USAGE)
     target = at.target()
     if not (acls := _select(at, given.filters(PatternType.LITERAL, given.permission))):
+        at.run(lambda namespace, _: namespace.acls.remove([]))  # finishes an earlier removal that has failed
         fail("no ACL matches: see `bookkeeper acl list`, and pass --prefixed or --deny if the ACL was added with it")
     _print(acls)
     confirm(f"Remove {counted(len(acls), 'ACL')} from {target}?", force)

@@ -28,7 +28,7 @@ app = Commands("Create, list and revoke the files that connect clients to a secu
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The profile's name, such as its application's.")]
 RoleOption = Annotated[
-    Role | None, typer.Option(help="What a native profile allows. Default: full, or with --replace as before.")
+    Role | None, typer.Option(help="What a native profile allows. A new one needs it; --replace keeps its role.")
 ]
 ExpiresOption = Annotated[
     str | None,

@@ -64,8 +64,7 @@ def list_users(at: NamespaceOptions, as_json: JsonOption = False) -> None:
 def delete(name: NameArgument, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stored user. Its ACLs and its open connections remain."""
     target = at.target()
-    if all(each.user != name for each in at.run(lambda namespace, _: namespace.users.list())):
-        fail(f"there is no stored user {name!r}: see `bookkeeper user list`")
-    confirm(f"Delete user {name} from {target}?", force)
+    if any(each.user == name for each in at.run(lambda namespace, _: namespace.users.list())):
+        confirm(f"Delete user {name} from {target}?", force)
     at.run(lambda namespace, _: namespace.users.delete(name))
     print_notice(f"deleted user {name} from {target}")

@@ -7,6 +7,7 @@ They are below `roll-forward` in the cluster directory, and last until garbage c
     found/<hash>     ids of the ledgers to examine, from the restore and from each bookie
     moved/<hash>     ids of the ledgers that a bookie holds although their metadata does not list it
     settled/<hash>   ids of the ledgers that are back in a stream, or may be deleted
+    access/...       the machine's copy of the ACLs and users, if the restore found one
     report/<n>       the result
     lock             held by the client that does the work
 
@@ -24,9 +25,12 @@ from dataclasses import dataclass, field
 from ..errors import CorruptMetadata, RecordExists, RecordRefused
 from ..record_format import RecordFormat, Style
 from .api import Version, Versioned
-from .tree import RecordTree
+from .tree import RecordTree, parent_of
 
 BASELINE, FOUND, MOVED, SETTLED, REPORT = "baseline", "found", "moved", "settled", "report"
+
+ACCESS = "access/.kafka/credentials"
+"""The gateway of every release hides the records with such a path from the roles `read` and `write`."""
 
 PAGE_IDS = 10_000
 PAGE_BYTES = 200_000
@@ -102,11 +106,14 @@ class RollForwardRecords:
         except zlib.error as error:
             raise CorruptMetadata(f"{self._directory}/{name} is damaged ({error}); restore again") from None
 
+    async def has(self, name: str) -> bool:
+        return bool(await self._pages(name))
+
     async def clear(self) -> None:
         if await self._tree.get(self._directory, fresh=True) is None:
             return
         await self._delete([self.state_path])
-        for name in (BASELINE, FOUND, MOVED, SETTLED, REPORT):
+        for name in (BASELINE, FOUND, MOVED, SETTLED, REPORT, ACCESS, parent_of(ACCESS), "access"):
             await self._delete([*await self._pages(name), f"{self._directory}/{name}"])
         await self._delete([self.lock_path, self._directory])
 

@@ -32,7 +32,9 @@ from ..security.secret_files import write_secret
 from ..streams.features import Feature
 from ..streams.names.discovery import find_namespaces
 from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
+from ..topics.credentials import Credentials
 from ..topics.members import read_brokers
+from ..topics.revocations import UnsavedRevocation
 from .ca_replacement import POLL_SECONDS, JoinedCluster
 from .defaults import DAY
 
@@ -139,12 +141,14 @@ class Profiles:
         """Write a profile that lasts for `seconds`, or for 0 as long as the CA.
 
         The role and the lifetime default to those of the profile that it replaces, so that a renewal adds no rights.
+        A new profile needs a role.
         """
         path, uri, certificate = out / f"{name}.profile", self._cluster.join.uri, None
         earlier = await self._check_new(name, "native", [path], replace)
+        role = role or await self._role_to_keep(name, replace=replace)
         if await self._is_upgraded():
             certificate, data = await self._issue(name, role, seconds, inherits=replace)
-        elif seconds or role not in (None, Role.FULL):
+        elif seconds or role != Role.FULL:
             raise UnsafeOperationError(
                 f"release 0.5.0 enforces no role or expiry: upgrade all nodes and clients, and run `{UPGRADE_COMMAND}`"
             )
@@ -155,15 +159,25 @@ class Profiles:
         write_secret(path, data)
         return Created(path, certificate, [each for each in earlier if each.works])
 
-    async def _issue(
-        self, name: str, role: str | None, seconds: float | None, *, inherits: bool
-    ) -> tuple[Issued, bytes]:
+    async def _role_to_keep(self, name: str, *, replace: bool) -> str:
+        """Return the role of the profile that is being replaced. Raises `ConfigurationError` if there is none."""
+        if replace:
+            last = (await (await self._stored()).read()).newest().get(name)
+            if last is not None:
+                return last.role
+            if any(path.endswith(f"/{name}") for path in await self._irrevocable()):
+                return Role.FULL
+        raise ConfigurationError(
+            f"the new profile {name} needs a role: pass --role write for an application, read for one that only reads, "
+            "metrics for Prometheus, or full for an administrator"
+        )
+
+    async def _issue(self, name: str, role: str, seconds: float | None, *, inherits: bool) -> tuple[Issued, bytes]:
         await require_nodes(self._cluster.driver, Feature.PROFILE_ROLES.format_level)
         known = await (stored := await self._stored()).read()
         if len(FORMAT.encode(known)) > MAX_LIST_BYTES:
             raise UnsafeOperationError("the list of profiles is full: remove replaced files with `revoke --earlier`")
         last = known.newest().get(name) if inherits else None
-        role = role or (last.role if last else Role.FULL)
         is_first_writer = role == Role.WRITE and all(each.role != role for each in known.certificates)
         if is_first_writer and not await self._allows(Feature.WRITER_ROLE):
             raise UnsafeOperationError(
@@ -259,9 +273,12 @@ class Profiles:
     async def revoke(self, name: str, *, only_earlier: bool = False) -> list[str] | None:
         """Shut out all files of a profile, or all but the newest.
 
-        Returns the machines that have not confirmed this, or None for a Kafka profile.
+        Returns the stopped machines, which have not confirmed this, or None for a Kafka profile. Raises
+        `UnsavedRevocation` if a restore could still undo it.
         """
         if not (found := [each for each in await self.all() if each.name == name]):
+            if await self._finish_removal(name):
+                return None
             raise NotFoundError(f"there is no profile {name!r}: see `bookkeeper profile list`")
         if any(each.kind == "native" and each.works and not each.created for each in found):
             first = "" if await self._is_upgraded() else f"run `{UPGRADE_COMMAND}` to make new profiles revocable, and "
@@ -285,7 +302,7 @@ class Profiles:
         return await self._spread(stored, ProfileList(revoked={name: until}))
 
     async def _spread(self, stored: StoredProfiles, change: ProfileList) -> list[str]:
-        """Store a change, and wait until the running machines have a durable copy. Return those that have none."""
+        """Store a change, and wait until the running machines have a durable copy. Return the other machines."""
         driver, now = self._cluster.driver, self._cluster.runtime.now
         assert isinstance(driver, HasNodes)
         deadline = now() + CONFIRM_SECONDS
@@ -293,14 +310,32 @@ class Profiles:
             known, running = await stored.merge(change), await driver.running_nodes()
             waiting = await stored.unconfirmed(sorted(self._cluster.machines), known)
             await asyncio.sleep(POLL_SECONDS)  # also lets the servers reload
-            if running.keys().isdisjoint(waiting) or now() >= deadline:
+            late = sorted(running.keys() & waiting)
+            if running and not late:
                 return waiting
+            if now() >= deadline:
+                raise UnsavedRevocation(
+                    f"the revocation is stored in etcd, but {', '.join(late or waiting)} did not confirm it, and may "
+                    "still admit the profile, also after a restore: check the nodes there, and repeat the command",
+                    maybe_applied=True,
+                )
 
     async def _remove_users(self, profiles: Sequence[Profile]) -> None:
         """Delete each user last, so that an interrupted revocation stays listed."""
         for each in profiles:
-            await Acls(self._namespace).remove([AclFilter(each.principal)])
+            try:
+                await Acls(self._namespace).remove([AclFilter(each.principal)])
+            except UnsavedRevocation:
+                await self._namespace.users.delete(each.principal.removeprefix("User:"))  # shut it out all the same
+                raise
             await self._namespace.users.delete(each.principal.removeprefix("User:"))
+
+    async def _finish_removal(self, name: str) -> bool:
+        """Finish a Kafka profile's revocation that has raised `UnsavedRevocation`. Return whether there was one."""
+        principals = {f"User:{user}" for user, _ in await Credentials(self._namespace).unsaved()}
+        matches = [match for each in sorted(principals) if (match := _PRINCIPAL.fullmatch(each)) and match[1] == name]
+        await self._remove_users([Profile(name, "kafka", "revoked", match[0], "") for match in matches[:1]])
+        return bool(matches)
 
     async def has_public_acls(self) -> bool:
         """Return whether some ACLs apply to every user, and thus to a revoked one's open connections."""

@@ -19,7 +19,7 @@ from ..streams.names.paths import IDENTIFIER
 from ..streams.segments.ledgers import MARK
 
 _RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
-_STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials))$")
+_STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials))$|/<default>/subscribers/[^/]+$")
 _TOKEN = re.compile(r"/\.sinks/[^/]+/staging/[^/]+/(\d+)$")
 
 
@@ -55,7 +55,7 @@ class Baseline:
     """A stream's ledger for each password in use."""
     time_ms: int = 0
     stamps: dict[str, int] | None = None
-    """By path, the write ids of settings, ACLs and users. None if release 0.5.0 has restored the backup."""
+    """By path, the write ids of settings, subscribers, ACLs and users. None after a restore by release 0.5.0."""
     format_level: int = 0
     bookies: list[str] = field(default_factory=list)
 

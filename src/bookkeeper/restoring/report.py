@@ -105,7 +105,9 @@ class RollForwardReport:
                 "may be missing: deletions, truncations, and changes of settings, ACLs and users, if made by Java or a "
                 "release up to 0.5.0, older than a day, or stored only on lost bookies; repeat those"
             )
-        lines.append("not restored: subscribers' positions, and new streams without records or settings")
+        lines.append(
+            "not restored: subscribers' progress since the backup, and new streams without records or settings"
+        )
         return "\n".join(lines)
 
 

@@ -4,7 +4,7 @@
 2. **Decide** which publishes were committed (`sinks`), and which stream each label belongs to (`lineages`).
 3. **Remove and rename** the backup's streams that were deleted (`removal`), or have lost or changed their names.
 4. **Adopt** each stream's settings, ledgers, segments and truncation (`settings`, `chain`, `adoption`), then topics,
-   ACLs, users (`access`) and the markers of sinks.
+   ACLs, users (`access`), subscribers and the markers of sinks.
 5. **Finish**: store the report and the ledgers that need no more protection, and let writers in.
 
 Bookies delete nothing meanwhile, so an attempt that follows an interrupted one decides the same.
@@ -34,9 +34,10 @@ from ..errors import (
 from ..metadata.api import MetadataDriver, Versioned
 from ..metadata.members import HasNodes
 from ..metadata.restores import UNREPORTED_REMEDY, RestoreRecords
-from ..metadata.roll_forward import BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
+from ..metadata.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.tree import Check
 from ..metadata.walking import gather_bounded
+from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentFormatError
 from ..streams.features import Feature
 from ..streams.formats.binding import Binding, encode_binding
@@ -51,7 +52,8 @@ from ..streams.segments.ledgers import MARK, is_marked
 from ..streams.stream import Stream, rename_stream
 from ..topics.transactions.restoring import complete_notices
 from ..types import BookieId
-from .access import restore_acls, restore_users
+from .access import restore_acls, restore_users, revoke_copied_acls, revoke_copied_users
+from .access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from .adoption import Adoption
 from .baseline import BASELINE_FORMAT, Baseline, SavedStream
 from .expiring import find_expiring
@@ -61,6 +63,7 @@ from .removal import LOCK_SECONDS, DeferredLedgers, remove_stream
 from .report import REPORT_FORMAT, Notes, RestoredStream, RollForwardReport
 from .settings import prepare_stream, restore_defaults
 from .sinks import committed_receipts, restore_sinks, stored_markers
+from .subscribers import RestoredSubscribers
 from .survey import survey
 from .topics import RestoredTopics
 
@@ -158,6 +161,7 @@ class _Attempt:
         self._namespaces: dict[str, Streams] = {}
         self._unsettled: set[int] = set()
         self._unneeded: set[int] = set()
+        self._starts: dict[Lineage, DLSN] = {}
         self._notes = Notes()
 
     async def run(self) -> None:
@@ -177,7 +181,10 @@ class _Attempt:
         await self._rename(lineages, [*topics.values()])
         streams = [*filter(None, await gather_bounded(self._restore_stream, lineages, STREAMS_AT_ONCE))]
         changed = {*decisions, *(each.namespace for each in streams), *(e.namespace for e in lineages if e.sightings)}
-        names = {path: await self._restore_namespace(path, topics[path], found.labels) for path in sorted(changed)}
+        names = {
+            path: await self._restore_namespace(topics[path], path, lineages, found.labels) for path in sorted(changed)
+        }
+        await self._revoke_copied(found.labels)
         await restore_sinks(self._tree, self._ledgers, baseline, committed, markers)
         await self._restore_transactions(lineages)
         settled = found.drafts | {each.ledger_id for each in found.labels if self._is_decided(each)}
@@ -207,19 +214,42 @@ class _Attempt:
         ledgers = [await self._ledgers.get(each.ledger_id) for one in lineage.sightings for each in one.completed()]
         return any(each.stored and each.held for each in ledgers)
 
-    async def _restore_namespace(self, path: str, topics: RestoredTopics, labels: Sequence[Label]) -> dict[str, str]:
+    async def _restore_namespace(
+        self, topics: RestoredTopics, path: str, lineages: Sequence[Lineage], labels: Sequence[Label]
+    ) -> dict[str, str]:
         """Repeat the decisions that concern no single stream. Return each partition's topic."""
         namespace, baseline, notes = self._namespaces[path], self._baseline, self._notes
         own = [each for each in labels if each.namespace == path]
         await gather_bounded(self._keep_receipt, [each for each in own if each.decision], STREAMS_AT_ONCE)
         with notes.unless_damaged(f"the default settings of {path}"):
             await restore_defaults(namespace.context, own, baseline, notes)
-        grants = not (self._may_lack_decisions(labels) or await self._may_have_writers())
+        grants = await self._may_grant(labels)
         with notes.unless_damaged(f"the ACLs of {path}"):  # brokers grant nothing from a damaged list
             await restore_acls(namespace, own, baseline, notes, grants=grants)
         with notes.unless_damaged(f"the users of {path}"):
             await restore_users(namespace, own, baseline, notes)
+        await RestoredSubscribers(namespace.context, lineages, self._starts, baseline).restore(own, notes)
         return await topics.restore(notes)
+
+    async def _revoke_copied(self, labels: Sequence[Label]) -> None:
+        """Take away the access that a machine's copy of the ACLs and users lacks, whatever became of the receipts."""
+        copy = AccessCopy()
+        if await self._records.has(ACCESS):
+            copy = ACCESS_COPY_FORMAT.decode(await self._records.get(ACCESS), ACCESS)
+        trusted = labels if copy.lists and await self._may_grant(labels) else ()
+        for path in sorted(copy.namespaces):
+            if path not in self._namespaces and path not in self._baseline.namespaces:
+                continue  # it no longer exists, so nobody has access to it
+            namespace = self._namespaces.get(path) or self._open_namespace(path)
+            own = [each for each in trusted if each.namespace == path]
+            with self._notes.unless_damaged(f"the ACLs of {path}"):
+                await revoke_copied_acls(namespace, copy, own, self._baseline, self._notes)
+            with self._notes.unless_damaged(f"the users of {path}"):
+                await revoke_copied_users(namespace, copy, self._baseline, self._notes)
+
+    async def _may_grant(self, labels: Sequence[Label]) -> bool:
+        """Return whether no receipt can be missing or forged."""
+        return not (self._may_lack_decisions(labels) or await self._may_have_writers())
 
     async def _keep_receipt(self, label: Label) -> None:
         """Give a receipt its metadata and another day, because the same backup may be restored again."""
@@ -289,6 +319,13 @@ class _Attempt:
     async def _has_expired_records(self) -> bool:
         return any([await find_expiring(each, ()) for each in self._namespaces.values()])
 
+    def _open_namespace(self, path: str) -> Streams:
+        namespace = Streams(self._client, self._tree, path, None, None, AsyncExitStack())
+        namespace.context.decisions.enabled = False
+        namespace.context.ledgers = DeferredLedgers(namespace.context, self._unneeded)
+        self._namespaces[path] = namespace
+        return namespace
+
     async def _open_namespaces(
         self, lineages: Sequence[Lineage], decisions: dict[str, list[Label]]
     ) -> dict[str, RestoredTopics]:
@@ -296,9 +333,7 @@ class _Attempt:
         for each in lineages:
             grouped[each.namespace].append(each)
         for path, some in grouped.items():
-            self._namespaces[path] = Streams(self._client, tree, path, None, None, AsyncExitStack())
-            context = self._namespaces[path].context
-            context.decisions.enabled, context.ledgers = False, DeferredLedgers(context, self._unneeded)
+            context = self._open_namespace(path).context
             if path in self._baseline.namespaces or any(each.saved for each in some):
                 continue
             newest = max((each.sightings[-1] for each in some), key=lambda one: one.label.ledger_id, default=None)
@@ -406,6 +441,7 @@ class _Attempt:
             return replace(result, problem=str(error))
         self._unsettled |= adoption.unsettled
         self._unneeded |= adoption.unneeded
+        self._starts[lineage] = adoption.start
         if adoption.was_truncated:
             self._notes.repeated.add(f"truncated stream {lineage.home} in {lineage.namespace} before {adoption.start}")
         if adoption.gaps:  # an unused copy may have some of those records

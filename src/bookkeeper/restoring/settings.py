@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from typing import Any
 
 from ..errors import RecordExists
@@ -66,16 +67,22 @@ async def prepare_stream(context: NamespaceContext, lineage: Lineage, baseline: 
     if lineage.topic_mark is not None and stream.records.topic_mark is None:
         with suppress(RecordExists):
             await context.tree.create(stream.paths.topic, lineage.topic_mark.encode("latin-1"))
-    if any(lacks_settings(baseline, lineage, each) for each in lineage.decided(Action.SETTINGS)):
+    changes = [each for each in lineage.decided(Action.SETTINGS) if not _is_of_subscriber(each)]
+    if any(lacks_settings(baseline, lineage, each) for each in changes):
         notes.repeated.add(f"changed the settings of stream {name} in {context.path}")
     if _is_uncertain(lineage, baseline, wanted):
         notes.uncertain.add((context.path, name))
     return stream
 
 
+def _is_of_subscriber(seen: Sighting) -> bool:
+    """Such a receipt only shows the settings. It has their kind of decision, because release 0.7.0 knows no other."""
+    return seen.label.decision is not None and bool(seen.label.decision.rows)
+
+
 def _is_uncertain(lineage: Lineage, baseline: Baseline, chosen: dict[str, Any]) -> bool:
     """Return whether the last change has no outcome, or a later writer of release 0.5.0 saw other limits."""
-    for each in reversed(lineage.sightings):
+    for each in filterfalse(_is_of_subscriber, reversed(lineage.sightings)):
         if (change := each.label.decision) and change.action in (Action.SETTINGS, Action.TOPIC):
             return not change.committed and lacks_settings(baseline, lineage, each, 1)
         if change is None and each.stream.stamp is None and each.label.ledger_id >= baseline.first_id:

@@ -1,7 +1,8 @@
-"""Stores the receipts of *decisions*: deletions, truncations, and changes of names, settings, ACLs and users (spec
-streams §5.8). A restore repeats them, so that they survive the loss of the metadata store as records do.
+"""Stores the receipts of *decisions*: deletions, truncations, and changes of names, settings, subscribers, ACLs and
+users (spec streams §5.8). A restore repeats them, so that they survive the loss of the metadata store as records do.
 
-A decision must work without bookies, so a receipt that cannot be stored only asks for a backup at once.
+A decision must work without bookies, so a receipt that cannot be stored only asks for a backup at once. A revocation
+does not leave it at that (`topics.revocations`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from ..client.client import BookKeeper
@@ -35,6 +36,12 @@ PAUSE_SECONDS = 5.0
 Describe = Callable[[], Awaitable[Decision]]
 
 
+@dataclass(slots=True)
+class ReceiptOutcome:
+    is_stored: bool = False
+    """Whether the bookies have the complete receipt. Valid once the block of `around` has ended."""
+
+
 class DecisionReceipts:
     """The receipts of one namespace's decisions. No call fails for want of a receipt."""
 
@@ -47,6 +54,7 @@ class DecisionReceipts:
         self._namespace = namespace
         self._receipts = receipts
         self._paused_until = -math.inf
+        self._problem = ""  # why the last receipt failed, until a change that has succeeded without one reports it
 
     async def store(self, decision: Decision) -> str | None:
         """Store the receipt of a committed change, before it is acknowledged. Return the receipt's name, if any."""
@@ -58,21 +66,25 @@ class DecisionReceipts:
         return aclosing(PendingReceipt(self))
 
     @asynccontextmanager
-    async def around(self, intent: Decision, outcome: Describe, refused: Describe | None = None) -> AsyncIterator[None]:
+    async def around(
+        self, intent: Decision, outcome: Describe, refused: Describe | None = None
+    ) -> AsyncIterator[ReceiptOutcome]:
         """Store `intent` before the block makes a change, and `outcome()` after it, or `refused()` after its error.
 
         That is for a change which nobody else completes. If its client dies, a restore at least knows of the attempt.
         """
         receipt = await self._open()
+        result = ReceiptOutcome()
         try:
             is_stored = await self._add(receipt, intent)
             try:
-                yield
+                yield result
             except BookKeeperError as error:
                 if is_stored and not isinstance(error, MetadataStoreError):  # else it may yet be applied
                     await self._complete(receipt, refused or outcome)
                 raise
-            if not is_stored or not await self._complete(receipt, outcome):
+            result.is_stored = is_stored and await self._complete(receipt, outcome)
+            if not result.is_stored:
                 await self._miss()
         finally:
             if receipt is not None:
@@ -110,18 +122,21 @@ class DecisionReceipts:
             async with asyncio.timeout(STEP_SECONDS):
                 return await step
         except TimeoutError:
-            self._paused_until, reason = self._context.runtime.now() + PAUSE_SECONDS, "the bookies did not respond"
+            self._paused_until = self._context.runtime.now() + PAUSE_SECONDS
+            self._problem = "the bookies did not respond"
         except BookKeeperError as error:
-            reason = text_of(error)
-        log.warning(
-            "a change in %s has no receipt (%s), so restoring an earlier metadata backup would undo it. Rotating "
-            "backups follow at once; without them, run `bookkeeper metadata backup`",
-            *(self._namespace, reason),
-        )
+            self._problem = text_of(error)
         return None
 
     async def _miss(self) -> None:
         self.missed += 1
+        if self._problem:
+            log.warning(
+                "a change in %s has no receipt (%s), so restoring an earlier metadata backup may undo it. Rotating "
+                "backups follow at once; without them, run `bookkeeper metadata backup`",
+                *(self._namespace, self._problem),
+            )
+            self._problem = ""
         await self.request_backup()
 
     async def request_backup(self) -> None:

@@ -1,6 +1,9 @@
 """`Namespace.acls` and `Namespace.users`: who may log in to the brokers, and what they may do.
 
 Both change the metadata store directly, so they need no broker and no ACL restricts them.
+
+A call that takes access away returns only once a restore of the metadata cannot undo that. Otherwise it raises
+`ServiceUnavailable`: the change is then in effect, and repeating the call finishes the work.
 """
 
 from __future__ import annotations
@@ -121,7 +124,8 @@ class UserAdmin:
         async def change(stored: ByUser) -> ByUser:
             return {key: each for key, each in stored.items() if key[0] != name}
 
-        if all(each.user != name for each in await self.list()):
+        known = {*await self._store.read(), *await self._store.unsaved()}
+        if all(user != name for user, _ in known):
             raise NotFoundError(f"there is no stored user {name!r}: see `bookkeeper user list`")
         await self._store.update(change)
 

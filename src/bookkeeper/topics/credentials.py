@@ -16,7 +16,7 @@ from ..errors import InvalidArgumentError, StreamMetadataError
 from ..record_format import RecordFormat, Style
 from ..streams.formats.label import Action
 from ..streams.operations import Streams
-from .access_lists import AccessList
+from .access_lists import AccessList, Key
 from .errors import TopicError, TopicLimitError
 from .lists import Keyed
 
@@ -99,7 +99,7 @@ class Credentials(AccessList[ByUser]):
     async def update(self, change: Callable[[ByUser], Awaitable[ByUser]]) -> ByUser:
         """Replace the credentials with the result of `change`, which may be called several times.
 
-        Raises `TopicLimitError` and `StreamConflictError`.
+        Raises `TopicLimitError`, `StreamConflictError` and `UnsavedRevocation`.
         """
         has_new = False
 
@@ -114,6 +114,9 @@ class Credentials(AccessList[ByUser]):
         if has_new:  # receipts hold no secrets, so only a backup can restore it
             await self._namespace.context.decisions.request_backup()
         return stored
+
+    def revokes(self, key: Key, *, existed: bool, exists: bool) -> bool:  # noqa: ARG002
+        return existed  # a new password revokes the old one
 
     def _parse(self, data: bytes) -> ByUser:
         credentials = {}

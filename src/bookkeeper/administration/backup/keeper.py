@@ -33,9 +33,10 @@ from ...metadata.formats.backup import BackupError, Header
 from ...metadata.records.store import StoreRefused
 from ...metadata.restores import RestoreRecords
 from ...metadata.tree import Node
-from ...runtime import NO_SPACE, Runtime, guarded
+from ...runtime import NO_SPACE, Runtime, TaskScope, guarded
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..context import AdminContext
+from .access import AccessKeeper
 from .directory import BackupDirectory
 from .export import write_backup
 from .files import BackupInfo
@@ -111,7 +112,9 @@ class BackupKeeper:
         self._retired_since: dict[BackupStatus, float] = {}
 
     async def run(self) -> None:
-        """Take backups until cancelled. Failures are logged, published and retried."""
+        """Take backups, and copy the ACLs and users, until cancelled. Failures are logged, published and retried."""
+        tasks = TaskScope(self._runtime, "backups")
+        tasks.spawn(AccessKeeper(self._runtime, self._directory.path, self._new_driver).run(), name="access copy")
         try:
             while True:
                 with guarded("backing up the metadata"):
@@ -125,6 +128,7 @@ class BackupKeeper:
                 until_due = max(self._due or -math.inf, self._not_before) - self._runtime.now()
                 await self._pause(min(self._polls.next(), until_due if until_due > 0 else self._interval))
         finally:
+            await tasks.close()
             await self.aclose()
 
     async def _pause(self, seconds: float) -> None:

@@ -27,6 +27,7 @@ from ...streams.retention.policies import StreamPolicy
 from ...streams.segments.receipts import certain_ms
 from ..context import Operations, operation
 from ..progress import ProgressCallback, ignore
+from .access import read_access_copy
 from .export import write_backup
 from .files import BackupInfo, FilePath, as_path, check_destination, open_verified, replace_backup
 from .namespaces import select_namespaces
@@ -47,6 +48,8 @@ class RestorePlan:
     """The store's instance id, if it has one. After an interrupted restore this is a placeholder."""
     kept_namespaces: tuple[str, ...]
     """The backup's namespaces that the store already has. They stay as they are, and may lack streams of the backup."""
+    backup_directories: tuple[Path, ...] = ()
+    """The directories whose copy of the ACLs and users, if they have one, revokes rights that the backup still has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,16 +113,25 @@ class Backups(Operations):
         return replace(await replace_backup(runtime, destination, write), skipped_namespaces=tuple(skipped))
 
     @operation
-    async def plan_restore(self, path: FilePath) -> RestorePlan:
+    async def plan_restore(self, path: FilePath, *, backup_directories: Sequence[FilePath] = ()) -> RestorePlan:
         """Verify a backup file, and check that this metadata store can take it. Changes nothing.
+
+        A directory of rotating backups also has the latest revocations of ACLs and users. The restore repeats those in
+        the file's own directory and in `backup_directories`, however old the file is.
 
         Connect with `metadata_only=True`, because a client cannot connect to an empty store. Raises `BackupError` if
         the file is missing or damaged, or if the store holds ledgers, bookies or another incomplete restore.
         """
         uri = self._context.uri
         parse_service_uri(uri)  # namespaces record it, and a client that was given a driver has none
+        if not isinstance(backup_directories, list | tuple):
+            wrong_type("backup_directories", "a list of paths", backup_directories)
+        file = as_path(path).absolute()
+        directories = (file.resolve().parent, *(as_path(each).absolute() for each in backup_directories))
         async with open_verified(self._context.runtime, path) as (_, backup):
-            return RestorePlan(as_path(path).absolute(), backup, uri, *await check_target(self._driver, uri, backup))
+            read_access_copy(self._context.runtime.files, map(str, directories), backup.instance_id)
+            replaced, kept = await check_target(self._driver, uri, backup)
+            return RestorePlan(file, backup, uri, replaced, kept, directories)
 
     @operation
     async def restore(
@@ -144,7 +156,11 @@ class Backups(Operations):
                 plan.kept_namespaces,
             ):
                 raise StalePlanError(f"{uri} has changed since the restore was planned; plan again")
-            kept = tuple(await restore(runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward))
+            access = read_access_copy(runtime.files, map(str, plan.backup_directories), backup.instance_id)
+            loading = restore(
+                runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward, access=access
+            )
+            kept = tuple(await loading)
         level = await read_format_level(self._driver.tree, directory_of(self._driver, backup.instance_id))
         is_recent = abs(runtime.wall_ms() - backup.time_ms) <= certain_ms()
         has_receipts = is_recent and Feature.DECISION_RECEIPTS.suits_format(level)

@@ -22,8 +22,9 @@ from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger
 from ...metadata.identity import RESTORING
 from ...metadata.profile_list import StoredProfiles
 from ...metadata.restores import Hold, RestoreRecords
-from ...metadata.roll_forward import BASELINE, FOUND, RollForwardState
+from ...metadata.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
 from ...metadata.walking import AT_ONCE, concurrently
+from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
 from ...runtime import Runtime
 from ...streams.names.discovery import is_bound
@@ -82,8 +83,12 @@ async def restore(
     progress: ProgressCallback = ignore,
     *,
     roll_forward: bool = True,
+    access: AccessCopy | None = None,
 ) -> list[str]:
-    """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
+    """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`.
+
+    Rolling forward will revoke the rights that `access` lacks.
+    """
     header, placeholder = read_header(file), RESTORING + backup.sha256
     if not roll_forward and any(isinstance(each, TreeNode) and shows_transactions(each) for each in read_lines(file)):
         raise BackupError(
@@ -99,6 +104,8 @@ async def restore(
         hold = await _suspend_gc(runtime, records)
         if roll_forward:
             await _prepare_roll_forward(runtime, records, hold, uri, await _restored_lines(driver, uri, file, backup))
+    if roll_forward and access is not None and access.lists:
+        await records.rolling.put(ACCESS, ACCESS_COPY_FORMAT.encode(access))
     kept, loaded = [], 0
     for path, lines in groupby(read_lines(file), lambda line: line.namespace if isinstance(line, TreeNode) else None):
         if path is None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import heapq
 import re
+import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -31,6 +32,7 @@ PARTIAL = ".partial"
 """The backup that is being written."""
 
 _NAME = re.compile(r"metadata-([0-9a-f]{8})-([0-9]{7,18})-([0-9]{8}T[0-9]{6}Z)(\.suspect)?(\.protected)?\.backup")
+_ACCESS_COPY = re.compile(r"access-[0-9a-f]{8}(\.tmp)?")
 _TIME = "%Y%m%dT%H%M%SZ"
 
 
@@ -64,8 +66,14 @@ def parse_name(name: str) -> Entry | None:
     return entry if entry.name == name else None
 
 
+def access_copy_name(instance_id: str) -> str:
+    """Return the name of a cluster's copy of the ACLs and users (see `access`)."""
+    return f"access-{zlib.crc32(instance_id.encode()):08x}"
+
+
 def belongs_to_rotation(name: str) -> bool:
-    return name in (SERIES, PUBLISHED, PARTIAL) or parse_name(name) is not None
+    is_access_copy = _ACCESS_COPY.fullmatch(name) is not None
+    return is_access_copy or name in (SERIES, PUBLISHED, PARTIAL) or parse_name(name) is not None
 
 
 def newest_first(names: Iterable[str]) -> list[Entry]:

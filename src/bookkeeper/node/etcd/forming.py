@@ -196,7 +196,8 @@ class Former:
             if backup is None:
                 await etcd.admin.cluster.create()
             else:
-                await etcd.admin.restore(await etcd.admin.plan_restore(backup), progress=self._progress)
+                plan = await etcd.admin.plan_restore(backup, backup_directories=[self._directory.backups])
+                await etcd.admin.restore(plan, progress=self._progress)
             for host, state in storage.record.states.items():
                 await etcd.registry.put(HOST, STATES + host, (ACTIVE if host == join.host else state).encode())
             for host, address in (storage.record.addresses or {}).items():

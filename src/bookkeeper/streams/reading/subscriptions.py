@@ -8,11 +8,17 @@ that resumes at exactly POSITION skips records with ids below TXID. Java ignores
 
 Retention can protect a subscriber's unread records once the subscriber has opened a reader. Java stores the position of
 the last record read, and rereads that record. We store the position of the next record, which Java accepts.
+
+Adding, rewinding and deleting a subscriber each leave a receipt, so that retention keeps the same records after a
+restore of the metadata. Advancing needs none, because an older position only keeps more.
 """
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import NamedTuple
 
 from ...errors import (
     NoSuchRecord,
@@ -22,6 +28,7 @@ from ...errors import (
     RecordNotEmpty,
     StreamConflictError,
 )
+from ...metadata.transactions import MAX_ATTEMPTS
 from ...metadata.tree import Delete, Node, RecordTree, Write
 from ..dlsn import DLSN, stored_text
 from ..errors import SegmentFormatError
@@ -33,12 +40,35 @@ from ..segments.tags import check_position, issued
 from .starts import EARLIEST, checked_position
 
 
+class SubscriberChange(NamedTuple):
+    """What a receipt says of a subscriber."""
+
+    subscriber: str
+    position: DLSN | None
+    exists: bool = True
+    write_id: int = 0
+    """That of the subscriber's record before the change, or 0 if there was none."""
+
+    def row(self, stream: str) -> tuple[list[str | int], bool]:
+        """Encode the change for `Decision.rows`."""
+        return [stream, self.subscriber, "" if self.position is None else stored_text(self.position)], self.exists
+
+
+WithReceipt = Callable[[SubscriberChange], AbstractAsyncContextManager[object]]
+"""Returns a context that stores a receipt for the change which its block makes."""
+
+
 class Subscriptions:
     """The subscribers of one stream, by name."""
 
     def __init__(
-        self, tree: RecordTree, paths: LogPaths, segments: Callable[[DLSN | None], Awaitable[Sequence[SegmentMetadata]]]
+        self,
+        tree: RecordTree,
+        paths: LogPaths,
+        segments: Callable[[DLSN | None], Awaitable[Sequence[SegmentMetadata]]],
+        with_receipt: WithReceipt = nullcontext,
     ) -> None:
+        self._with_receipt = with_receipt
         self._segments = segments
         self._tree = tree
         self._paths = paths
@@ -78,6 +108,18 @@ class Subscriptions:
             check_position(await self._segments(position), position)
         await self._store(subscriber, position, expected=None if expected is None else checked_position(expected))
 
+    async def _as_rows(self) -> builtins.list[tuple[builtins.list[str | int], bool]]:
+        """Return the stored positions for the receipt of a truncation."""
+        stored = await self._all_stored()
+        return [SubscriberChange(name, position).row(self._paths.name) for name, position in stored.items()]
+
+    async def _announce(self, subscriber: str) -> None:
+        """Store a receipt for a subscriber that its reader's lock has created, unless it has a position."""
+        node = await self._tree.get(self._paths.subscriber(subscriber), fresh=True)
+        if node is not None and not node.data:
+            async with self._with_receipt(SubscriberChange(subscriber, None, write_id=node.write_id)):
+                pass
+
     async def _rewind(self, number: int) -> None:
         """Rewind the subscribers positioned in a segment to its start, before a new segment reuses its number."""
         start = DLSN(number, 0, 0)
@@ -105,38 +147,45 @@ class Subscriptions:
         path, data = self._paths.subscriber(subscriber), stored_text(position).encode()
         start_path = self._paths.subscriber_lock(subscriber)
         start = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
-        while True:
+        for _ in range(MAX_ATTEMPTS):
             guard = [] if lock is None else await lock.guard()
             node = await self._tree.get(path, fresh=True)
-            if forward_only and (stored := _position(node)) is not None and stored >= position:
+            stored = _position(node)
+            if forward_only and stored is not None and stored >= position:
                 return
-            if expected is not None and _position(node) != expected:
+            if expected is not None and stored != expected:
                 raise StreamConflictError(
                     f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
                 )
-            try:
-                if node is None:
-                    await self._tree.make(self._paths.subscribers)
-                    await self._tree.create(path, data)
-                else:
-                    writes = [Write(path, data, node.version)]
-                    if (old := await self._tree.get(start_path)) is not None and old.data != start:
-                        writes.append(Write(start_path, start, old.version))
-                    await self._tree.commit([*guard, *writes])
+            holds_more = stored is None or position < stored
+            change = SubscriberChange(subscriber, position, write_id=node.write_id if node else 0)
+            with suppress(RecordChanged, RecordExists, NoSuchRecord):
+                async with self._with_receipt(change) if holds_more else nullcontext():
+                    if node is None:
+                        await self._tree.make(self._paths.subscribers)
+                        await self._tree.create(path, data)
+                    else:
+                        writes = [Write(path, data, node.version)]
+                        if (old := await self._tree.get(start_path)) is not None and old.data != start:
+                            writes.append(Write(start_path, start, old.version))
+                        await self._tree.commit([*guard, *writes])
                 return
-            except (RecordChanged, RecordExists, NoSuchRecord):
-                continue
+        raise StreamConflictError(f"other clients keep moving subscriber {subscriber} of stream {self._paths.name}")
 
     async def delete(self, subscriber: str) -> None:
         """Delete a subscriber if it exists, so that retention no longer keeps its unread records.
 
         Raises `NotOwnerError` while it has a reader.
         """
-        paths = [self._paths.subscriber_lock(subscriber), self._paths.subscriber(subscriber)]
-        removal = [Delete(path) for path in paths if await self._tree.get(path, fresh=True) is not None]
+        path = self._paths.subscriber(subscriber)
+        lock_path = self._paths.subscriber_lock(subscriber)
+        node = await self._tree.get(path, fresh=True)
+        if node is None:
+            return
+        locks = [] if await self._tree.get(lock_path, fresh=True) is None else [Delete(lock_path)]
         try:
-            if removal:
-                await self._tree.commit(removal)
+            async with self._with_receipt(SubscriberChange(subscriber, None, exists=False, write_id=node.write_id)):
+                await self._tree.commit([*locks, Delete(path)])
         except NoSuchRecord:
             return
         except RecordNotEmpty:

@@ -13,7 +13,7 @@ from io import BytesIO
 from typing import TypeVar
 
 from ....administration.backup.export import write_backup
-from ....administration.backup.files import read_lines, verify
+from ....administration.backup.files import BackupInfo, read_lines, verify
 from ....administration.backup.restore import restore
 from ....errors import BookKeeperError, NoSuchRecord, RecordChanged
 from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
@@ -24,6 +24,7 @@ from ....metadata.records.ledgers import ledger_key
 from ....metadata.records.store import Record, Table, Transaction
 from ....metadata.records.store_client import INSTANCE_ID
 from ....metadata.restores import RestoreRecords
+from ....restoring.access_copy import AccessCopy
 from ....restoring.baseline import summarise
 from ....restoring.ledgers import UnreadableEntry
 from ....restoring.roll_forward import absent_bookies, roll_forward
@@ -38,6 +39,7 @@ from ...faults.nemesis import Nemesis
 from ..ledgers.clients import Clients
 from ..simulation import Died, Simulation
 from ..streams.base import PATH, namespace_of
+from .restored_rights import NAMESPACE, RestoredRights
 from .rotating_backups import RotatingBackups
 from .streams import URI, StreamPrograms
 
@@ -68,6 +70,8 @@ class Restorer:
         }
         self._overruled = False
         self._rotating: RotatingBackups | None = None
+        self._rights = RestoredRights(sim) if streams else None
+        self._namespaces = [NAMESPACE, PATH] if streams else []
         self.displaced: dict[int, set[BookieId]] = {}
         """By ledger, the bookies that the restored metadata names, although their replicas had moved away."""
         sim.metadata.listeners.append(lambda _, now: self._versions.setdefault(now.ledger_id, []).append(now))
@@ -76,8 +80,12 @@ class Restorer:
         """Back up and restore within about `seconds`, resume garbage collection, and give the clients time to work."""
         sim = self._sim
         if sim.world.rng_for("rotating backups").random() < 0.5:
-            self._rotating = RotatingBackups(sim, OPERATOR, [PATH] if self._streams else [])
+            self._rotating = RotatingBackups(sim, OPERATOR, self._namespaces)
+        if self._rights is not None:
+            await self._rights.start()
         await self._restore_once(seconds)
+        if self._rights is not None:
+            await self._rights.close()
         if self._rotating is not None:
             sim.begin(OPERATOR, self._rotating.run())
 
@@ -99,6 +107,8 @@ class Restorer:
             return
         if rolled is not None:
             sim.world.sometimes("restore: the backup began during a roll")
+        if self._rights is not None:
+            await self._rights.stop_changing()
         sim.world.note(OPERATOR, "restores the metadata")
         self._replicas.suspended = True
         await sim.on(OPERATOR, self._restore(backup))
@@ -114,6 +124,8 @@ class Restorer:
             self._clients.resume()
         for step in (self._roll_forward, self._resume_gc):
             await self._despite_crashes(step)
+        if self._rights is not None:
+            await self._rights.check()
         sim.world.note(OPERATOR, "has resumed garbage collection")
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
@@ -198,7 +210,7 @@ class Restorer:
                 driver, file = self._cluster.driver(OPERATOR), BytesIO()
                 instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
                 header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
-                await write_backup(driver, header, [PATH] if self._streams else [], file)
+                await write_backup(driver, header, self._namespaces, file)
             self._sim.world.note(OPERATOR, "has backed up the metadata")
             return file
 
@@ -237,7 +249,7 @@ class Restorer:
                 driver = MemoryDriver(store, runtime, name=OPERATOR)
                 try:
                     await driver.open()
-                    await restore(runtime, driver, URI, backup, contents)
+                    await restore(runtime, driver, URI, backup, contents, access=self._access_copy(contents))
                 finally:
                     await driver.close()
 
@@ -250,6 +262,9 @@ class Restorer:
             await self._rotating.check_empty_store()
         await self._repeat("the restore", attempt)
         assert store.on_change is not watch, "the restore has not written the instance id"
+
+    def _access_copy(self, backup: BackupInfo) -> AccessCopy | None:
+        return None if self._rights is None else self._rights.access_copy(backup.instance_id)
 
     async def _check_numbering(self) -> None:
         """Check that sequence ids grow across a restored roll, for a reader that comes before rolling forward."""
@@ -313,7 +328,9 @@ class Restorer:
             self._sim.history.forget(ledger_id)
         if self._streams is not None:
             roots = [line for line in lines if isinstance(line, TreeNode) and line.path.endswith("/<default>")]
-            ids = {root.path[len(PATH) + 1 :].rpartition("/")[0]: root.stamp for root in roots}
+            ids = {
+                root.path[len(PATH) + 1 :].rpartition("/")[0]: root.stamp for root in roots if root.namespace == PATH
+            }
             self._streams.checker.rolled_forward(ids)
 
     def _is_usable(self, saved: LedgerMetadata) -> bool:

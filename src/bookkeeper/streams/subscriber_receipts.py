@@ -1,0 +1,35 @@
+"""Stores the receipts from which a restore puts subscribers back (spec streams §11)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+from ..errors import StreamMetadataError, StreamNotFoundError
+from .context import NamespaceContext
+from .formats.label import Action, Decision
+from .reading.subscriptions import SubscriberChange
+from .stream import Stream
+
+
+@asynccontextmanager
+async def changing_subscriber(context: NamespaceContext, name: str, change: SubscriberChange) -> AsyncIterator[None]:
+    """Store a receipt for the block's change of a subscriber of the stream `name`, which need not exist yet."""
+    if await context.gate.check():  # a receipt would pass the backup's settings off as newer than those of the labels
+        yield
+        await context.decisions.request_backup()
+        return
+    streams = []
+    with suppress(StreamNotFoundError, StreamMetadataError):
+        streams.append(await (await Stream.load(context, name)).describe())
+    decision = Decision(Action.SETTINGS, streams, rows=[change.row(name)], stamp=change.write_id)
+
+    async def done() -> Decision:
+        return decision
+
+    async def refused() -> Decision:
+        return replace(decision, rows=[])
+
+    async with context.decisions.around(decision, done, refused):
+        yield

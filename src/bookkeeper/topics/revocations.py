@@ -1,0 +1,76 @@
+"""Decides when a committed revocation is safe from restores, and waits for that (spec metadata §12.13).
+
+A restore repeats a revocation from its receipt, or from the copy of the list that each machine keeps beside its
+backups. A receipt alone is not enough where a profile has the role `write`, whose holder can delete or overwrite it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+
+from ..errors import ServiceUnavailable
+from ..metadata.access_copies import AccessCopyRecords
+from ..metadata.backup_status import read_statuses
+from ..metadata.profile_list import StoredProfiles
+from ..security.access import Role
+from ..streams.context import NamespaceContext
+
+COPY_SECONDS = 20.0
+"""The longest wait for the copies. It outlasts the session of a killed machine, and ends before a Kafka client's
+request times out, both with default settings."""
+
+OPTIONAL_COPY_SECONDS = 2.0
+"""The same wait if the receipt is enough. The copies still help, because they outlast it."""
+
+
+class UnsavedRevocation(ServiceUnavailable):
+    """A revocation is in effect, but a restore of the metadata could still undo it."""
+
+
+async def save_revocation(context: NamespaceContext, path: str, write_id: int, *, has_receipt: bool) -> bool:
+    """Return True once a restore keeps the revocations in a version of the list at `path`. Raises `UnsavedRevocation`.
+
+    Returns False while a restore has yet to roll forward. Its operator repeats revocations before any server runs.
+    """
+    if not context.in_cluster_store:  # no backup of the cluster has such a namespace
+        return True
+    driver = context.client.context.driver
+    directory = await driver.cluster_directory()
+    records = AccessCopyRecords(driver.tree, directory)
+    await records.request(context.path)
+    profiles = await StoredProfiles(driver.tree, directory).read()
+    has_writers = any(each.role == Role.WRITE for each in profiles.certificates)
+    is_safe = has_receipt and not has_writers
+    if await context.gate.check():
+        return is_safe
+    expects_copies = not is_safe and bool(await read_statuses(driver.unwrapped))
+    behind: list[str] = []
+    with suppress(TimeoutError):
+        async with (
+            asyncio.timeout(OPTIONAL_COPY_SECONDS if is_safe else COPY_SECONDS),
+            aclosing(records.watch_statuses()) as updates,
+        ):
+            async for statuses in updates:
+                behind = sorted({each.host for each in statuses if not each.has(path, write_id)})
+                if statuses and not behind:
+                    return True
+                if not statuses and not expects_copies:
+                    break
+    if is_safe:
+        return True
+    raise UnsavedRevocation(_explanation(behind, has_receipt=has_receipt), maybe_applied=True)
+
+
+def _explanation(behind: list[str], *, has_receipt: bool) -> str:
+    receipt = "a profile with the role write can delete its receipt" if has_receipt else "no bookies have its receipt"
+    if behind:
+        copies = f"the backups on {', '.join(behind)} lack it"
+        remedy = "Check the nodes there"
+    else:
+        copies = "no node or `bookkeeper metadata backup --every` of this release is running to save it"
+        remedy = "Start one" if has_receipt else "Start one, or the bookies"
+    return (
+        f"the revocation is in effect, but a restore of the metadata could undo it: {receipt}, and {copies}. "
+        f"{remedy}, and repeat the change"
+    )
