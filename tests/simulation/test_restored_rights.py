@@ -1,4 +1,4 @@
-"""A restore keeps subscribers (spec streams §11), and undoes no revocation that has succeeded (spec metadata §12.13)."""
+"""A restore keeps subscribers (spec streams §11), and undoes no successful revocation (spec metadata §12.13)."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -89,6 +89,8 @@ async def test_the_subscribers_of_a_deleted_stream_do_not_pass_to_its_successor(
     await site.write("a", "x")
     await site.ns.subscriptions("a").commit("late", Position(1, 0, 0))
     await site.ns.delete("a")
+    await site.ns.subscriptions("a").commit("stale", Position(2, 0, 0))
+    await site.ns.maintain()
     await site.write("a", "y")
     await site.recover()
     assert await site.ns.subscriptions("a").list() == {}

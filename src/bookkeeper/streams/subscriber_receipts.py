@@ -11,6 +11,7 @@ from .context import NamespaceContext
 from .formats.label import Action, Decision
 from .reading.subscriptions import SubscriberChange
 from .stream import Stream
+from .sweeping import FIRST_POSITION
 
 
 @asynccontextmanager
@@ -23,6 +24,10 @@ async def changing_subscriber(context: NamespaceContext, name: str, change: Subs
     streams = []
     with suppress(StreamNotFoundError, StreamMetadataError):
         streams.append(await (await Stream.load(context, name)).describe())
+    is_beyond_start = change.position is not None and change.position > FIRST_POSITION
+    if is_beyond_start and not streams:  # a deleted stream's position, which maintenance removes (`sweeping`)
+        yield
+        return
     decision = Decision(Action.SETTINGS, streams, rows=[change.row(name)], stamp=change.write_id)
 
     async def done() -> Decision:

@@ -32,7 +32,9 @@ class AdminCalls(Operations):
         timeout: float | None = None,
     ) -> BackupInfo:
         """Write the cluster's metadata to a file. The cluster may be running."""
-    def plan_restore(self, path: FilePath, *, timeout: float | None = None) -> RestorePlan:
+    def plan_restore(
+        self, path: FilePath, *, backup_directories: Sequence[FilePath] = (), timeout: float | None = None
+    ) -> RestorePlan:
         """Verify a backup file, and check that this metadata store can take it. Changes nothing."""
     def restore(
         self,

@@ -9,6 +9,7 @@ from kafka.net.sasl.scram import ScramClient
 from bookkeeper.broker.access.sasl import Authentication
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.errors import StreamMetadataError
+from bookkeeper.topics.acls import Acl, Operation, ResourceType
 from bookkeeper.topics.credentials import HASHES, Credentials
 
 from .rig import simulated
@@ -61,6 +62,30 @@ def logs_in(k, name, password="secret", mechanism=SHA_256, broker="k1"):
     except KafkaError as error:
         assert "invalid user name or password" in str(error)  # noqa: PT017
     return server.user == name
+
+
+@simulated(brokers=0)
+async def test_a_revocation_that_a_restore_could_undo_applies_and_fails_until_it_has_a_receipt(k):
+    async def delete_acls():
+        anything = dict.fromkeys(("resource_type_filter", "pattern_type_filter", "operation", "permission_type"), 1)
+        names = dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
+        (result,) = (await k.call("DeleteAcls", filters=[anything | names]))["filter_results"]
+        return result["error_code"]
+
+    await start(k, **SUPER, **{"authorizer.class.name": "StandardAuthorizer"})
+    assert await alter(k, upsertion("a")) == {"a": 0}
+    await k.ns.acls.add([Acl("User:a", Operation.READ, ResourceType.TOPIC, "t")])
+    for name in k.sim.cluster.names:
+        k.sim.cluster.machine(name).power_off()
+    for _ in range(2):  # clients retry this error, and then find nothing to change
+        assert await alter(k, delete=["a"]) == {"a": Code.REQUEST_TIMED_OUT}
+        assert await delete_acls() == Code.REQUEST_TIMED_OUT
+    assert not logs_in(k, "a")
+    assert not await k.ns.acls.list()
+    await k.sim.start(*k.sim.cluster.names)
+    await asyncio.sleep(30)
+    assert await alter(k, delete=["a"]) == {"a": Code.RESOURCE_NOT_FOUND}
+    assert await delete_acls() == 0
 
 
 @simulated(brokers=0)

@@ -6,13 +6,16 @@ import ssl
 from contextlib import asynccontextmanager, nullcontext
 from functools import reduce
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.bookie_records import cluster_directory
+from bookkeeper.metadata.members import HasNodes
 from bookkeeper.metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
-from bookkeeper.node import revocations
+from bookkeeper.node import profiles, revocations
 from bookkeeper.node.gateway import server
 from bookkeeper.node.revocations import Revocations
 from bookkeeper.runtime.ports import HOST, free_port
@@ -126,6 +129,24 @@ async def test_a_full_disk_shuts_profiles_out_only_if_a_revocation_is_unwritten(
     monkeypatch.setattr(secret_files, "write_secret", fail)
     async with running(Revocations(tmp_path, tmp_path).keep("host1", lambda: nullcontext(driver))):
         await until(lambda: refusal(tmp_path, 11) is None)
+
+
+async def test_a_revocation_fails_until_each_running_machine_has_stored_it(store, monkeypatch):
+    async def running_nodes():
+        return {"host1": None, "host2": None}
+
+    _, stored = store
+    monkeypatch.setattr(profiles, "CONFIRM_SECONDS", 0)
+    monkeypatch.setattr(profiles, "POLL_SECONDS", 0)
+    driver = Mock(spec=HasNodes, running_nodes=running_nodes)
+    cluster = Mock(driver=driver, runtime=RealRuntime(), machines=["host1", "host2", "stopped"])
+    revoking = profiles.Profiles(cluster, Mock(path="/ns"))
+    await stored.merge(REVOCATION)
+    await stored.confirm("host1", REVOCATION)
+    with pytest.raises(ServiceUnavailable, match="host2 did not confirm"):
+        await revoking._spread(stored, REVOCATION)
+    await stored.confirm("host2", REVOCATION)
+    assert await revoking._spread(stored, REVOCATION) == ["stopped"]
 
 
 async def test_the_gateway_relays_large_messages_and_evicts_the_greediest_profile(tmp_path, monkeypatch, caplog):

@@ -20,7 +20,7 @@ from ...metadata.api import MetadataDriver
 from ...metadata.bookie_records import directory_of
 from ...metadata.formats.backup import BackupError
 from ...metadata.restores import RestoreRecords
-from ...metadata.tree import EphemeralNode
+from ...metadata.tree import EphemeralNode, Node
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy, CopiedList, newest_lists
 from ...restoring.baseline import block_of
 from ...runtime import Files, Runtime, Workers, guarded
@@ -109,18 +109,17 @@ class _Session:
 
     async def follow(self) -> None:
         """Copy at each request and at intervals. Returns once the store must not be copied, or has lost the status."""
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_SECONDS):
-                    await self._serve_requests()
-                    return
+        while await self._may_copy():
+            served = await self._driver.tree.get(self._records.path, fresh=True)
+            await self._publish(await self._copy())
+            await self._await_request(served)
 
-    async def _serve_requests(self) -> None:
-        async with aclosing(self._driver.tree.watch(self._records.path)) as requests:
-            async for _ in requests:
-                if not await self._may_copy():
-                    return
-                await self._publish(await self._copy())
+    async def _await_request(self, served: Node | None) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REFRESH_SECONDS), aclosing(self._driver.tree.watch(self._records.path)) as nodes:
+                async for request in nodes:
+                    if request != served:
+                        return
 
     async def _may_copy(self) -> bool:
         if (await self._driver.admin.instance_id() or "") != self._instance_id:

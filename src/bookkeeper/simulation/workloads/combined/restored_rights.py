@@ -30,7 +30,7 @@ MACHINE = "guard"
 NAMESPACE = "/guarded"
 DIRECTORY = "/backups"
 STREAMS = ("created", "planned")
-"""The second one never exists. An application may register a subscriber before it creates the stream."""
+"""The second one never exists. An application may register a subscriber at its start before it creates it."""
 
 MECHANISM = "SCRAM-SHA-256"
 SUBJECTS = 3
@@ -102,7 +102,8 @@ class RestoredRights:
         else:
             subject = self._rng.choice(sorted(self._subscribers))
         stream, name = subject
-        position = DLSN(self._rng.randint(1, 9), 0, 0) if self._rng.random() < 0.8 else None
+        segment = self._rng.randint(1, 9) if stream == STREAMS[0] else 1
+        position = DLSN(segment, 0, 0) if self._rng.random() < 0.8 else None
         self._subscribers.pop(subject, None)
         missed = namespace.context.decisions.missed
         if position is None:
