@@ -11,6 +11,7 @@ import pytest
 import bookkeeper.sync
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.testing import EmbeddedCluster
+from tests.support.waiting import wait_until
 
 from .record import extract
 
@@ -81,3 +82,39 @@ def test_both_releases_read_and_restore_a_cluster_with_receipts(tmp_path, restor
         run(rolls, "roll")
         undone = [{"cut": "abc", "gone": "ab", "t/0": "ab"}, ["left"], False]
         assert run("old", "read") == (decided if rolls == "new" else undone)
+
+
+@pytest.mark.parametrize(("restores", "rolls"), [("old", "new"), ("new", "old")])
+def test_release_0_7_0_restores_beside_the_receipts_of_subscribers_and_the_copy_of_the_users(tmp_path, restores, rolls):
+    def run(release, step):
+        words = [sys.executable, "-c", CLIENT, cluster.uri, tmp_path / "backup", step]
+        return json.loads(subprocess.check_output(words, env=environments[release], timeout=300))
+
+    old = os.environ | {"PYTHONPATH": extract("ae37a9b8", tmp_path), "BOOKKEEPER_COMPILED": "0"}
+    environments = {"old": old, "new": None}
+    keeper = [sys.executable, "-m", "bookkeeper", "metadata", "backup", tmp_path, "--every", "1d"]
+    with EmbeddedCluster(3) as cluster:
+        where = f"distributedlog-{cluster.uri}?namespace=/streams"
+        with bookkeeper.sync.open_namespace(where, create=True) as ns:
+            ns.users.set_password("left", b"secret")
+            with ns.open_writer("cut", create=True) as writer:
+                _, second = writer.append(b"a"), writer.append(b"b")
+            run("old", "backup")
+            ns.subscriptions("cut").commit("job", second)
+            ns.truncate("cut", second)
+            ns.users.delete("left")
+            with subprocess.Popen([*keeper, "--uri", cluster.uri], stdout=subprocess.DEVNULL) as process:
+                try:
+                    wait_until(lambda: any(each.suffix != ".tmp" for each in tmp_path.glob("access-*")), "the copy")
+                finally:
+                    process.terminate()
+        for bookie in cluster.bookies:
+            cluster.stop_bookie(bookie)
+        for each in Path(cluster.uri.removeprefix("sqlite://")).parent.glob("meta.db*"):
+            each.unlink()
+        run(restores, "restore")
+        for bookie in cluster.bookies:
+            cluster.start_bookie(bookie)
+        assert run(rolls, "check") == [{"cut": "b"}, [], False]
+        with bookkeeper.sync.open_namespace(where) as ns:
+            assert [*ns.subscriptions("cut").list()] == (["job"] if rolls == "new" else [])

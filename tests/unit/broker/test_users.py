@@ -82,7 +82,8 @@ async def test_a_revocation_that_a_restore_could_undo_applies_and_fails_until_it
         assert await delete_acls() == Code.REQUEST_TIMED_OUT
     assert not logs_in(k, "a")
     assert not await k.ns.acls.list()
-    await k.sim.start(*k.sim.cluster.names)
+    for name in k.sim.cluster.names:
+        assert await k.sim.cluster.start_bookie(name)
     await asyncio.sleep(30)
     assert await alter(k, delete=["a"]) == {"a": Code.RESOURCE_NOT_FOUND}
     assert await delete_acls() == 0

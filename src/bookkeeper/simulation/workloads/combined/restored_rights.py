@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
 
@@ -18,7 +19,7 @@ from ....namespace.namespace import Namespace
 from ....restoring.access_copy import AccessCopy
 from ....streams.dlsn import DLSN
 from ....streams.formats.binding import Binding, encode_binding
-from ....streams.names.namespaces import bind
+from ....streams.names.namespaces import CLUSTER
 from ....topics.acls import Acl, Operation, Permission, ResourceType
 from ....topics.credentials import ByUser, Credential, Credentials
 from ...checkers.history import Violation
@@ -59,11 +60,11 @@ class RestoredRights:
 
     async def start(self) -> None:
         """Create the namespace, and begin to change it."""
-        await self._sim.on(MACHINE, self._create())
+        await self._sim.on(MACHINE, _despite_faults(self._create))
         if self._has_copies:
             keeper = AccessKeeper(self._runtime, DIRECTORY, self._new_driver)
             self._keeping = self._sim.begin(MACHINE, keeper.run())
-        self._changing = self._sim.begin(MACHINE, self._change())
+        self._changing = self._sim.begin(MACHINE, _despite_faults(self._change))
 
     async def stop_changing(self) -> None:
         await _end(self._changing)
@@ -80,8 +81,11 @@ class RestoredRights:
 
     async def _create(self) -> None:
         async with self._sim.cluster.client(self._runtime) as client:
-            await bind(client.context.driver.tree, NAMESPACE, encode_binding(Binding.to(URI)))
-            await namespace_of(self._sim, client, path=NAMESPACE).create(STREAMS[0])
+            driver = client.context.driver
+            await driver.tree.make(f"{NAMESPACE}/{CLUSTER}")
+            await driver.tree.write(f"{NAMESPACE}/{CLUSTER}", (await driver.instance_id() or "").encode())
+            await driver.tree.write(NAMESPACE, encode_binding(Binding.to(URI)))
+            await namespace_of(self._sim, client, path=NAMESPACE).create(STREAMS[0], exist_ok=True)
 
     async def _change(self) -> None:
         async with self._sim.cluster.client(self._runtime) as client:
@@ -140,7 +144,7 @@ class RestoredRights:
 
     async def check(self) -> None:
         """Compare the rolled-forward store with the expectations. Raises `Violation`."""
-        await self._sim.on(MACHINE, self._check())
+        await self._sim.on(MACHINE, _despite_faults(self._check))
 
     async def _check(self) -> None:
         async with self._sim.cluster.client(self._runtime) as client:
@@ -160,6 +164,14 @@ class RestoredRights:
                     raise Violation(f"the restore has revived a password of {key[0]}")
             if self._loses_receipts and (self._revoked_acls or self._revoked_credentials):
                 self._sim.world.sometimes("restore: a revocation without a receipt holds")
+
+
+async def _despite_faults(step: Callable[[], Awaitable[None]]) -> None:
+    """Repeat a step until it succeeds. The restore's time limit bounds that."""
+    while True:
+        with suppress(BookKeeperError):
+            return await step()
+        await asyncio.sleep(0.5)
 
 
 async def _end(task: asyncio.Task[None] | None) -> None:
