@@ -33,7 +33,7 @@ async def save_revocation(context: NamespaceContext, path: str, write_id: int, *
 
     Returns False while a restore has yet to roll forward. Its operator repeats revocations before any server runs.
     """
-    if not context.in_cluster_store:  # no backup of the cluster has such a namespace
+    if not await _is_in_cluster_store(context, path, write_id):  # no backup of the cluster has such a namespace
         return True
     driver = context.client.context.driver
     directory = await driver.cluster_directory()
@@ -60,6 +60,14 @@ async def save_revocation(context: NamespaceContext, path: str, write_id: int, *
     if is_safe:
         return True
     raise UnsavedRevocation(_explanation(behind, has_receipt=has_receipt), maybe_applied=True)
+
+
+async def _is_in_cluster_store(context: NamespaceContext, path: str, write_id: int) -> bool:
+    """Return whether the cluster's store has this list. A namespace that was opened by its address has a connection of
+    its own, which may lead to the same store under another name."""
+    in_cluster = await context.client.context.driver.tree.get(path, fresh=True)
+    latest = await context.tree.get(path, fresh=True)
+    return in_cluster is not None and latest is not None and write_id <= in_cluster.write_id <= latest.write_id
 
 
 def _explanation(behind: list[str], *, has_receipt: bool) -> str:
