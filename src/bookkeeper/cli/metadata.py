@@ -162,13 +162,13 @@ def restore_command(
     From a directory of rotating backups, it loads the newest intact one.
     """
     uri = cluster.target()
+    directories = [each if each.is_dir() else each.parent for each in (file, *(others or ()))]
     file, backup = _newest(file, others)  # before connecting, which creates a missing SQLite store
 
     async def work(admin: Admin) -> RestoreResult:
         with showing_progress() as progress:
-            return await admin.restore(
-                await admin.plan_restore(file), roll_forward=not no_roll_forward, progress=progress
-            )
+            plan = await admin.plan_restore(file, backup_directories=directories)
+            return await admin.restore(plan, roll_forward=not no_roll_forward, progress=progress)
 
     result = administer(cluster, work, Access.NEW_STORE)
     if result.warning:

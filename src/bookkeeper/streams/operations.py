@@ -64,6 +64,7 @@ from .segments.orphans import GRACE_SECONDS
 from .segments.store import SegmentStore
 from .settings import require_columns
 from .stream import Stream, changing_settings, rename_stream
+from .subscriber_receipts import changing_subscriber
 from .sweeping import sweep
 from .writing.writer import StreamWriter
 
@@ -718,6 +719,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
     async def _resolve_start(self, reader: StreamReader, name: str, subscriber: str | None, *, resume: bool) -> None:
         if subscriber is None or not (resume or reader.position == EARLIEST):
             await reader._resolve()
+            if subscriber is not None:
+                await self.subscriptions(name)._announce(subscriber)
             return
         subscriptions = self.subscriptions(name)
         stored, min_txid = await subscriptions._stored(subscriber), -1
@@ -747,7 +750,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
             return await (await self._stream(name)).history.near(position)
 
         self.context.check_writable()
-        return Subscriptions(self.context.tree, self.context.logs.paths(name), segments)
+        with_receipt = partial(changing_subscriber, self.context, name)
+        return Subscriptions(self.context.tree, self.context.logs.paths(name), segments, with_receipt)
 
     async def _release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
         """Delete the ledgers of a stream's oldest segments for the offload job, which has verified their files.

@@ -330,7 +330,9 @@ class Stream:
         context = self.context
 
         async def store(cut: Cut) -> str | None:
-            return await context.decisions.store(Decision(Action.TRUNCATION, [await self.describe()], cut=cut))
+            subscriptions = Subscriptions(context.tree, self.paths, self.history.near)
+            label, positions = await both(self.describe(), subscriptions._as_rows())
+            return await context.decisions.store(Decision(Action.TRUNCATION, [label], cut=cut, rows=positions))
 
         context.check_writable()
         is_internal = self.name.startswith(f"{GROUP_LOGS}/")  # a restore reads these logs' truncated segments

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..errors import InvalidArgumentError, StreamMetadataError
 from ..record_format import RecordFormat, Style
@@ -295,6 +295,9 @@ class AclList(AccessList[StoredAcls]):
 
     def __init__(self, namespace: Streams) -> None:
         super().__init__(namespace, "acls", StoredAcls())
+
+    def revokes(self, key: tuple[Any, ...], *, existed: bool, exists: bool) -> bool:  # noqa: ARG002
+        return exists == (Acl.from_codes(*key).permission_type is Permission.DENY)
 
     def _rows(self, value: StoredAcls) -> Keyed:
         return {acl: acl in value.confirmed for acl in value.acls}

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...runtime import NO_SPACE, Files, Runtime, Workers
+from ...runtime.bad_sectors import read_around
 from ..file_names import LABEL_FILE, NEXT_VERSION_FILE, VERSION_FILE, current
 
 log = logging.getLogger(__name__)
@@ -50,7 +51,9 @@ def probe(files: Files, root: str) -> None:
     `OSError`."""
     try:
         with files.open(f"{current(root)}/{LABEL_FILE}", "r+") as file:
-            file.pwrite(file.pread(file.size(), 0), 0)
+            label = read_around(file, file.size(), 0)
+            if label.first_bad is None:  # one bad sector is no failed disk
+                file.pwrite(label.data, 0)
             file.fdatasync()
     except OSError as error:
         if error.errno not in NOT_DEVICE_ERRORS:  # the disk monitor reports full and missing directories

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from ...record_format import RecordFormat, Style
 from ...runtime import Files
+from ...runtime.bad_sectors import read_around
 from ..file_names import LABEL_FILE, current
 from .directories import Directories
 
@@ -48,7 +49,10 @@ def read_label(files: Files, root: str) -> Label | None:
 
 def label_in(files: Files, folder: str) -> Label | None:
     path = f"{folder}/{LABEL_FILE}"
-    return _FORMAT.decode_or_none(files.read_bytes(path), warn_about=path) if files.exists(path) else None
+    if not files.exists(path):
+        return None
+    with files.open(path) as file:
+        return _FORMAT.decode_or_none(read_around(file, file.size(), 0).data, warn_about=path)
 
 
 def write_labels(files: Files, directories: Directories, engine: str, generation: int, settled: int) -> None:

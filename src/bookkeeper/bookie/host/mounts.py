@@ -18,6 +18,7 @@ from typing import NoReturn
 from ...config import ServerConfiguration
 from ...errors import CorruptStorageError, InvalidCookieError
 from ...runtime import Files, KeyValueStore, Runtime
+from ...runtime.bad_sectors import Readable, read_around
 from ..file_names import (
     LABEL_FILE,
     LEDGERS,
@@ -194,6 +195,6 @@ def _has_entry(files: Files, path: str, key: bytes, location: int) -> bool:
     """Whether the entry stored at `location` (log id and offset) has the ledger id and entry id encoded in `key`."""
     try:
         with files.open(f"{path}/{log_name(log_of(location))}") as file:
-            return file.pread(len(key), offset_of(location)) == key
+            return read_around(file, len(key), offset_of(location)) == Readable(key, first_bad=None)
     except FileNotFoundError:
         return False

@@ -133,9 +133,11 @@ class Decision:
     defaults: dict[str, Any] | None = None
     """The namespace's settings, if those are changed."""
     rows: list[tuple[list[str | int], bool]] = field(default_factory=list)
-    """The changed ACLs, or user names with a mechanism, and whether each one exists after the change."""
+    """The changed ACLs, or user names with a mechanism, and whether each one exists after the change. For settings and
+    truncations they are subscribers instead, each as its stream, its name and its position."""
     stamp: int = 0
-    """The write id of the record with `defaults` or `rows`: before the change in an intent, and else after it."""
+    """The write id of the record with `defaults` or `rows`: before the change in an intent and for a subscriber, and
+    else after it."""
 
 
 @dataclass(frozen=True, slots=True)
