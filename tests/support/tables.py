@@ -8,8 +8,8 @@ from functools import cache
 from importlib.resources import files
 from pathlib import Path
 
-import duckdb
 import pyarrow as pa
+import pytest
 from deltalake import DeltaTable
 
 import bookkeeper.spark
@@ -21,6 +21,7 @@ UPDATES = ("copy-on-write", "merge-on-read")
 
 @cache
 def engine():
+    duckdb = pytest.importorskip("duckdb", reason="DuckDB has its table readers only for Python 3.11 to 3.14")
     connection = duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1})
     for name in ("avro", "delta", "iceberg"):
         (extension,) = Path(str(files(f"duckdb_extension_{name}"))).rglob("*.duckdb_extension")

@@ -22,7 +22,6 @@ from ..properties import Definition
 from ..runtime import Runtime
 from ..settings.compatibility import likely_mistakes
 from ..settings.security import BROKER_PREFIX, ignored_security_settings
-from ..version import missing_for_bookies
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
 from .options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, size_option
 from .output import fail, failing_on, text_of
@@ -117,8 +116,6 @@ def node(
 
 
 async def _run(runtime: Runtime, path: Path, join: Path | None, options: NodeOptions) -> int:
-    if problem := missing_for_bookies():
-        fail(problem, ExitCode.INVALID_CONF)
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     try:
         directory = NodeDirectory(runtime.files, path)

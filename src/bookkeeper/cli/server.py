@@ -27,7 +27,6 @@ from ..runtime import Runtime
 from ..settings.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
 from ..settings.startup import check_clients
 from ..types import BookieId
-from ..version import missing_for_bookies
 from . import directory_lock
 from .logs import (
     LogFormat,
@@ -118,8 +117,6 @@ def bookie(
     With --instances, a failure during an instance's first startup stops them all; after that, a failed instance is
     restarted. Clients place at most one replica of a ledger on a host unless they set allowCopiesOnOneHost.
     """
-    if problem := missing_for_bookies():
-        fail(problem, ExitCode.INVALID_CONF)
     level = LogLevel.DEBUG if verbose else log_level
     log_to_stderr(level, log_format)
     sources = Sources(conf, ExitCode.INVALID_CONF)

@@ -35,7 +35,6 @@ from ..properties import escape
 from ..runtime import Runtime
 from ..runtime.ports import HOST, free_port, is_free
 from ..types import BookieId
-from ..version import missing_for_bookies
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
@@ -137,8 +136,6 @@ class LocalCluster:
         Raises `ConfigurationError`, before changing anything, if the directory or a port is in use, or if the options
         conflict with the stored cluster.
         """
-        if problem := missing_for_bookies():
-            raise ConfigurationError(problem)
         self.directory.mkdir(parents=True, exist_ok=True)
         self._take_lock()
         self.bookies = [self._member(number) for number in range(1, self.count + 1)]

@@ -18,8 +18,6 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
-from ..errors import ConfigurationError
-from ..version import missing_for_bookies
 from . import cgroup, heap
 from .api import (
     BackgroundSync,
@@ -29,6 +27,7 @@ from .api import (
 )
 from .disk.files import RealFiles
 from .disk.kernel_sync import KernelSync
+from .key_value import open_store
 from .network import RealNetwork
 from .threads import Threads
 
@@ -88,11 +87,7 @@ class RealRuntime(Runtime):
         return KernelSync.open(asyncio.get_running_loop())
 
     def open_key_value(self, path: str, options: Mapping[str, Any] | None = None) -> KeyValueStore:
-        if problem := missing_for_bookies():
-            raise ConfigurationError(problem)
-        from .rocks import RocksStore
-
-        return RocksStore(path, options or {}, self.files)
+        return open_store(path, options or {}, self.files)
 
     def give_way(self, seconds: float = 0.0) -> None:
         time.sleep(max(seconds, GIVE_WAY_SECONDS))

@@ -14,7 +14,7 @@ from .. import open_namespace
 from ..bookie.bookie import Bookie
 from ..client.client import connect
 from ..config import ServerConfiguration
-from ..errors import ConfigurationError, IllegalOpError, IncorrectParameterError
+from ..errors import IllegalOpError, IncorrectParameterError
 from ..metadata import open_driver
 from ..metadata.format_level import create_cluster
 from ..peers import open_peers
@@ -23,7 +23,6 @@ from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
 from ..streams.segments.ledgers import replication_for
 from ..types import BookieId
-from ..version import missing_for_bookies
 
 NAMESPACE = "/streams"
 
@@ -98,8 +97,6 @@ class EmbeddedCluster:
         """Start the cluster and wait until it is ready. Raises `ConfigurationError`."""
         if self._thread is not None:
             raise IllegalOpError("the cluster is already running")
-        if problem := missing_for_bookies():
-            raise ConfigurationError(problem)
         try:
             root = Path(self._resources.enter_context(tempfile.TemporaryDirectory(prefix="bookkeeper-")))
             self._directory = root / "cluster"

@@ -14,6 +14,7 @@ from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import stalls
 from bookkeeper.runtime.cgroup import cpu_limit, memory_limit
 from bookkeeper.runtime.disk.files import RealFile
+from bookkeeper.runtime.key_value import missing_rocksdb
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.bookie import RawClient, add, entry, read, running_bookie
 from tests.unit.runtime.test_stalls import Time
@@ -81,7 +82,7 @@ async def test_other_users_cannot_read_data_files(tmp_path):
     finally:
         os.umask(umask)
     paths = list(tmp_path.glob("*/**/*"))
-    assert {".txn", ".log", ".sst"} <= {path.suffix for path in paths}
+    assert {".txn", ".log", ".sqlite" if missing_rocksdb() else ".sst"} <= {path.suffix for path in paths}
     assert [path for path in paths if path.stat().st_mode & 0o007] == []
 
 
@@ -103,7 +104,8 @@ async def test_a_bookie_runs_with_the_calls_of_macos(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "fcntl", lambda descriptor, _: synced.add(os.fstat(descriptor).st_ino))
     monkeypatch.setattr(os, "process_cpu_count", os.cpu_count, raising=False)  # 3.13 uses sched_getaffinity on Linux
     await write_restart_read(tmp_path)
-    for pattern in ("*/current", "*/current/*.txn", "*/current/*.log", "*/current/*/SYNCED"):
+    index_file = "CURRENT" if missing_rocksdb() else "SYNCED"
+    for pattern in ("*/current", "*/current/*.txn", "*/current/*.log", f"*/current/*/{index_file}"):
         assert set() < {path.stat().st_ino for path in tmp_path.glob(pattern)} <= synced
     with RealFile(f"{tmp_path}/file", "w+") as file:
         file.pwrite(b"kept", 0)

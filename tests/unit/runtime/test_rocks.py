@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+pytest.importorskip("rocksdict", reason="it has builds only for Python 3.11 to 3.14")
+
 from bookkeeper.errors import CorruptStorageError
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.rocks import RocksStore

@@ -276,7 +276,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
                 warnings.simplefilter("ignore")
                 for task in asyncio.all_tasks(self):
                     task._log_destroy_pending = False  # type: ignore[attr-defined]
-                    coroutine = task.get_coro()
+                    coroutine: Any = task.get_coro()
                     # The clean-up code of a crashed machine may raise anything.
                     with contextlib.suppress(BaseException):
                         coroutine.close()

@@ -97,10 +97,12 @@ async def test_readers_dropped_without_close_go_and_warn(cluster: FakeCluster) -
         await readers[0].close()
         readers.clear()
         gc.collect()
-        assert [reader() for reader in left] == [None] * 10
         await eventually(lambda: len(client.context.tasks._tasks) == before)
-    dropped = [warning for warning in heard if issubclass(warning.category, ResourceWarning)]
-    assert len([warning for warning in dropped if f"reader of ledger {ledger.id}" in str(warning.message)]) == 9
+    dropped = [str(warning.message) for warning in heard if issubclass(warning.category, ResourceWarning)]
+    assert len([message for message in dropped if f"reader of ledger {ledger.id}" in message]) == 9
+    heard.clear()  # a recorded warning refers to its reader
+    gc.collect()
+    assert [reader() for reader in left] == [None] * 10
 
 
 async def test_a_reader_dropped_in_another_thread_is_let_go_of(cluster: FakeCluster) -> None:
